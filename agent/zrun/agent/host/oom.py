@@ -30,17 +30,17 @@ _MAX_INCREMENTS: Final = 64
 _UNLIMITED: Final = 1 << 60
 """cgroup v1 shows the absence of a limit as a number above this."""
 
-_Places = tuple[tuple[Path, ...], ...]
+_CgroupDirs = tuple[tuple[Path, ...], ...]
 """A process's cgroup directories, one tuple per hierarchy, innermost first."""
 
 
 @dataclass(slots=True)
 class _Increment:
-    """A counter increase between the Unix times `after` and `by`, of which `left` kills are not yet attributed."""
+    """A rise of a counter, which happened at some point between two samples."""
 
-    after: float
-    by: float
-    left: int
+    earliest_unix: float
+    latest_unix: float
+    unmatched_kills: int
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class _Rank:
     peak_bytes: int = 0
     limit_bytes: int = 0
     """The lowest limit of the rank's cgroup and its ancestors; 0 if unlimited."""
-    places: _Places = ()
+    cgroup_dirs: _CgroupDirs = ()
 
 
 class MemoryWatch:
@@ -58,96 +58,105 @@ class MemoryWatch:
     when an OOM counter rose. `consume_oom_kill` later matches a death to such a rise.
     """
 
-    def __init__(self, unix: float, *, proc: Path = PROC, cgroups: Path = CGROUPS) -> None:
+    def __init__(self, now_unix: float, *, proc: Path = PROC, cgroups: Path = CGROUPS) -> None:
         self._proc = proc
-        self._cgroups = cgroups
+        self._cgroup_root = cgroups
         self._ranks: dict[int, _Rank] = {}
-        self._counts: dict[Path, int] = {}
+        self._kill_counts: dict[Path, int] = {}
         """The last value of each counter of OOM kills, by its file."""
         self._increments: dict[Path, list[_Increment]] = {}
-        self._agent_places = self._places(os.getpid())
+        self._agent_cgroup_dirs = self._read_cgroup_dirs(os.getpid())
         """The agent's own cgroups, which stand in for those of a rank that died before its first sample."""
-        self._sampled_at = self._scanned_at = unix
-        self._innermost = cache(_innermost)
+        self._sampled_at = self._scanned_at = now_unix
+        self._cached_counter_file = cache(_find_counter_file)
         """Finds a cgroup's counter file, and remembers it until the next `_rescan`."""
         # This first reading is the baseline, so earlier kills explain nothing.
-        self._update_counters(unix)
+        self._update_counters(now_unix)
 
-    def sample(self, pids: dict[int, int], unix: float) -> None:
+    def sample(self, pids: dict[int, int], now_unix: float) -> None:
         """Sample memory use and OOM counters, at most once every SAMPLE_INTERVAL_S."""
         # A negative difference means that the clock was set back.
-        if 0 <= unix - self._sampled_at < SAMPLE_INTERVAL_S:
+        if 0 <= now_unix - self._sampled_at < SAMPLE_INTERVAL_S:
             return
-        if not 0 <= unix - self._scanned_at < RESCAN_S:
-            self._rescan(unix)
+        if not 0 <= now_unix - self._scanned_at < RESCAN_S:
+            self._rescan(now_unix)
         for rank, pid in pids.items():
             self._sample_rank(self._ranks.setdefault(rank, _Rank()), pid)
-        self._update_counters(unix)
+        self._update_counters(now_unix)
 
     def peak_and_limit(self, rank: int) -> tuple[int, int]:
         """Return the rank's peak resident bytes and its cgroup limit; 0 means unknown or unlimited."""
         record = self._ranks.get(rank, _Rank())
         return record.peak_bytes, record.limit_bytes
 
-    def explains_exit(self, rank: int, code: int | None, signal: str | None, at: float) -> bool:
-        """Whether the rank's exit at `at` was an OOM kill, either of the rank or of a child that it propagates."""
-        return (signal == "SIGKILL" or code in _PROPAGATED_KILL_CODES) and self.consume_oom_kill(rank, at, time.time())
+    def explains_exit(self, rank: int, code: int | None, signal: str | None, exit_unix: float) -> bool:
+        """Whether the rank's exit was an OOM kill, either of the rank or of a child that it propagates."""
+        was_killed = signal == "SIGKILL" or code in _PROPAGATED_KILL_CODES
+        return was_killed and self.consume_oom_kill(rank, exit_unix, time.time())
 
-    def consume_oom_kill(self, rank: int, at: float, unix: float) -> bool:
-        """Whether an OOM kill explains the death of the rank or its child at `at`. Consumes one counted kill.
+    def consume_oom_kill(self, rank: int, exit_unix: float, now_unix: float) -> bool:
+        """Whether an OOM kill explains the death of the rank or its child. Consumes one counted kill.
 
-        `unix` is the present time. A process frees its memory before its exit shows, so a rank of 20 GiB matches a rise
-        of the counter up to 2 + 20 / 2 = 12 s before `at`.
+        A process frees its memory before its exit shows, so a rank of 20 GiB matches a rise of the counter
+        up to 2 + 20 / 2 = 12 s before `exit_unix`.
         """
-        self._rescan(unix)
-        self._update_counters(unix)
+        self._rescan(now_unix)
+        self._update_counters(now_unix)
         record = self._ranks.get(rank, _Rank())
-        window = WINDOW_S + record.peak_bytes / FREES_BYTES_S
-        for file in self._counters([record.places or self._agent_places]):
+        window_s = WINDOW_S + record.peak_bytes / FREES_BYTES_S
+        for file in self._counter_files([record.cgroup_dirs or self._agent_cgroup_dirs]):
             for increment in reversed(self._increments.get(file, [])):
-                if increment.left and increment.after <= at + AHEAD_S and increment.by >= at - window:
-                    increment.left -= 1
+                began_before_exit = increment.earliest_unix <= exit_unix + AHEAD_S
+                is_recent = increment.latest_unix >= exit_unix - window_s
+                if increment.unmatched_kills and began_before_exit and is_recent:
+                    increment.unmatched_kills -= 1
                     return True
         return False
 
-    def _rescan(self, unix: float) -> None:
-        self._scanned_at = unix
-        self._innermost.cache_clear()
+    def _rescan(self, now_unix: float) -> None:
+        self._scanned_at = now_unix
+        self._cached_counter_file.cache_clear()
 
     def _sample_rank(self, rank: _Rank, pid: int) -> None:
-        places = self._places(pid)
+        cgroup_dirs = self._read_cgroup_dirs(pid)
         peak = read_number(self._proc / str(pid) / "status", "VmHWM:") * 1024
         if not peak:
             return  # the process has exited, and now appears in the root cgroup
         rank.peak_bytes = max(rank.peak_bytes, peak)
-        if places and places != rank.places:
-            rank.places = places
-            rank.limit_bytes = _limit(places)
+        if cgroup_dirs and cgroup_dirs != rank.cgroup_dirs:
+            rank.cgroup_dirs = cgroup_dirs
+            rank.limit_bytes = _limit(cgroup_dirs)
 
-    def _counters(self, processes: Iterable[_Places]) -> list[Path]:
+    def _counter_files(self, processes: Iterable[_CgroupDirs]) -> list[Path]:
         """Return the innermost counter of each hierarchy; outer ones also count unrelated kills."""
-        files = [file for places in processes for dirs in places if (file := self._innermost(dirs)) is not None]
+        files = [
+            file
+            for cgroup_dirs in processes
+            for dirs in cgroup_dirs
+            if (file := self._cached_counter_file(dirs)) is not None
+        ]
         # Without a cgroup's counter, fall back to that of the whole machine.
         return list(dict.fromkeys(files)) or [self._proc / "vmstat"]
 
-    def _update_counters(self, unix: float) -> None:
+    def _update_counters(self, now_unix: float) -> None:
         before = self._sampled_at
-        self._sampled_at = unix
-        for file in self._counters({self._agent_places, *(record.places for record in self._ranks.values())}):
+        self._sampled_at = now_unix
+        watched_cgroups = {self._agent_cgroup_dirs, *(record.cgroup_dirs for record in self._ranks.values())}
+        for file in self._counter_files(watched_cgroups):
             count = read_number(file, "oom_kill")
-            previous_count = self._counts.get(file)
+            previous_count = self._kill_counts.get(file)
             if previous_count is not None and count > previous_count:
                 increments = self._increments.setdefault(file, [])
-                increments.append(_Increment(before, unix, count - previous_count))
+                increments.append(_Increment(before, now_unix, count - previous_count))
                 del increments[:-_MAX_INCREMENTS]
-            self._counts[file] = count
+            self._kill_counts[file] = count
 
-    def _places(self, pid: int) -> _Places:
-        return _parse_cgroups(read_or_empty(self._proc / str(pid) / "cgroup"), self._cgroups)
+    def _read_cgroup_dirs(self, pid: int) -> _CgroupDirs:
+        return _parse_cgroups(read_or_empty(self._proc / str(pid) / "cgroup"), self._cgroup_root)
 
 
 @lru_cache(maxsize=64)
-def _parse_cgroups(text: str, root: Path) -> _Places:
+def _parse_cgroups(text: str, root: Path) -> _CgroupDirs:
     """Return the visible directories that /proc/PID/cgroup names in the v2 hierarchy and the v1 memory controller."""
     hierarchies: list[tuple[Path, ...]] = []
     for line in text.splitlines():
@@ -166,7 +175,7 @@ def _parse_cgroups(text: str, root: Path) -> _Places:
     return tuple(hierarchies)
 
 
-def _innermost(folders: tuple[Path, ...]) -> Path | None:
+def _find_counter_file(folders: tuple[Path, ...]) -> Path | None:
     """Return the file that counts OOM kills in the first of these cgroups that has one."""
     for folder in folders:
         for name in ("memory.events", "memory.oom_control"):
@@ -176,10 +185,10 @@ def _innermost(folders: tuple[Path, ...]) -> Path | None:
     return None
 
 
-def _limit(places: _Places) -> int:
+def _limit(cgroup_dirs: _CgroupDirs) -> int:
     limits = [
         int(text)
-        for folders in places
+        for folders in cgroup_dirs
         for folder in folders
         for name in ("memory.max", "memory.limit_in_bytes")
         if (text := read_or_empty(folder / name).strip()).isdigit()

@@ -32,7 +32,7 @@ class _Sample:
     """The total that the rank and its descendants have read and written."""
     sockets: dict[int, int]
     """The bytes that each TCP socket has transferred, by inode."""
-    output_sizes: list[tuple[int, int]]
+    output_stats: list[tuple[int, int]]
     """The size and modification time of each output file."""
 
 
@@ -47,7 +47,7 @@ class Activity:
         """Waiting for stalled storage counts as work, because a restart could not help."""
         self._samples: dict[int, _Sample] = {}
         self._dumping_until = self._tcp_read_at = -math.inf
-        self._tcp: dict[int, int] = {}
+        self._tcp_bytes_by_inode: dict[int, int] = {}
 
     def expect_dumps(self, now: float) -> None:
         """The ranks are about to write files at the agent's request, which is not their own work."""
@@ -62,7 +62,7 @@ class Activity:
         `family` has the pids of the rank and its descendants, and `still_s` is the length of the stall so far.
         """
         before = self._samples.get(rank)
-        sizes = _sizes(self.output_files.get(rank, []))
+        sizes = _sizes_and_mtimes(self.output_files.get(rank, []))
         after = self._samples[rank] = _Sample(now, file_bytes, self._sockets(family, now), sizes)
         if before is None or now - before.at > still_s:
             return False  # this is the first sample of this stall
@@ -70,7 +70,7 @@ class Activity:
         if self.storage_may_block(still_s):
             return True
         # Any output or new connection counts, however small.
-        if after.output_sizes != before.output_sizes or after.sockets.keys() - before.sockets.keys():
+        if after.output_stats != before.output_stats or after.sockets.keys() - before.sockets.keys():
             return True
 
         moved_bytes = sum(count - before.sockets[inode] for inode, count in after.sockets.items())
@@ -83,9 +83,14 @@ class Activity:
         """Return each TCP socket's bytes. Those to torch's store are left out: NCCL polls it during a hang too."""
         # The ranks of one report have the same `now`, and share one reading of the kernel's table.
         if now != self._tcp_read_at:
-            self._tcp = tcp_bytes(self.store_port)
+            self._tcp_bytes_by_inode = tcp_bytes(self.store_port)
             self._tcp_read_at = now
-        return {inode: self._tcp[inode] for pid in family for inode in sockets_of(pid) if inode in self._tcp}
+        return {
+            inode: self._tcp_bytes_by_inode[inode]
+            for pid in family
+            for inode in sockets_of(pid)
+            if inode in self._tcp_bytes_by_inode
+        }
 
 
 @functools.lru_cache(maxsize=16)
@@ -94,7 +99,7 @@ def grown_files(_attempt: str, sizes: tuple[tuple[str, int], ...]) -> list[str]:
 
     `_attempt` is only a key for the cache.
     """
-    return [path for path, size in sizes if any(new_size > size for new_size, _ in _sizes([Path(path)]))]
+    return [path for path, size in sizes if any(new_size > size for new_size, _ in _sizes_and_mtimes([Path(path)]))]
 
 
 def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
@@ -107,7 +112,7 @@ def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
     return any(child.alive and child.started >= int(stall_start_tick) - 1 for child in children)
 
 
-def _sizes(files: Sequence[Path]) -> list[tuple[int, int]]:
+def _sizes_and_mtimes(files: Sequence[Path]) -> list[tuple[int, int]]:
     """Return each file's size and time. The shim updates the time while a slow console holds the output back."""
     sizes = []
     for file in files:

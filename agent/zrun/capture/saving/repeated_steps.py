@@ -45,7 +45,7 @@ class LoopSteps(RepeatedSteps):
 
     def judge(self, comparison: StepComparison) -> Result | None:
         """Note how a step differs. Return what this rank should report by itself, if anything."""
-        # Other indices alone do not prove a wrong resume. Other random numbers, rates, losses or weights do.
+        # The ranks act together on other random numbers, rates, losses or weights, but not on other samples alone.
         if any(change.part is not Part.SAMPLES for change in comparison.changes):
             for change in comparison.changes:
                 self.differences[change.part] = f"step {comparison.step} has {_MEANINGS[change.part]} than before"

@@ -50,7 +50,7 @@ class _Scan(Walker):
         """The summaries by path, such as `{"lib.config.calls": "3"}`."""
         # zrun always saves NumPy's global generator.
         numpy_global_generator = dict_of(sys.modules.get("numpy.random.mtrand")).get("_rand")
-        self._saved = {id(part) for value in (*saved, numpy_global_generator) for part in (value, dict_of(value))}
+        self._saved_ids = {id(part) for value in (*saved, numpy_global_generator) for part in (value, dict_of(value))}
         """The ids of the saved objects, and of their `__dict__`s."""
 
     def run(self, roots: Iterable[tuple[str, Any]]) -> None:
@@ -76,7 +76,7 @@ class _Scan(Walker):
 
     def _watched(self, pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
         """Filter (name, value) pairs: drop what is no data, is saved anyway, or is named like a cache or a registry."""
-        data = ((key, member) for key, member in pairs if _is_data(member) and id(member) not in self._saved)
+        data = ((key, member) for key, member in pairs if _is_data(member) and id(member) not in self._saved_ids)
         return {key: member for key, member in data if type(key) is not str or not _BOOKKEEPING.search(key)}
 
     # Overrides of the Walker. `items` and `members` say what to follow in a value, and the others give fingerprints.
@@ -101,8 +101,8 @@ class LibraryGlobals:
     """Compares each value with what it was when first seen."""
 
     def __init__(self, own: OwnCode) -> None:
-        self._own = own
-        self._first: dict[str, Any] = {}
+        self._own_code = own
+        self._first_summaries: dict[str, Any] = {}
 
     def check(self, saved: Collection[Any]) -> None:
         """Raise RefusalError if a library's global has changed. `saved` has the objects that zrun saves anyway."""
@@ -110,7 +110,7 @@ class LibraryGlobals:
         scan.run(self._roots())
         for path, summary in scan.entries.items():
             # The user can exempt a harmless global, by listing it in `checkpoint.transient`.
-            if self._first.setdefault(path, summary) != summary and not Exemptions().covers(path):
+            if self._first_summaries.setdefault(path, summary) != summary and not Exemptions().covers(path):
                 raise refuse_value(path, "belongs to a library and is not saved, but training changes it")
 
     def _roots(self) -> Iterator[tuple[str, Any]]:
@@ -118,14 +118,14 @@ class LibraryGlobals:
         for name, module in list(sys.modules.items()):
             package = name.partition(".")[0]
             # Skip the packages that the script's source never mentions, and the script's own modules.
-            if package not in self._own.words or self._own.includes_module(name):
+            if package not in self._own_code.words or self._own_code.includes_module(name):
                 continue
             members = dict(dict_of(module))
             if is_plain_library(name):
                 yield from _data_of_module(name, members)
             elif name == package:
                 # This is Python, torch or a service, where only the scalars that the script names count.
-                named = self._own.words.intersection(members)
+                named = self._own_code.words.intersection(members)
                 yield from ((f"{name}.{key}", members[key]) for key in named if type(members[key]) in SCALARS)
 
 

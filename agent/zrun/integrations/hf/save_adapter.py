@@ -82,8 +82,9 @@ def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
     best_step = getattr(state, "best_global_step", None)
     is_saving_best_step = best_step == state.global_step
     best_is_extra_save = best_step and not is_saving_best_step and _is_extra_save(trainer, best_step)
-    # There is nothing to do unless an extra save is being written (staged) now, or is that of the best step.
-    if not best_step or (staging.current() is None and not best_is_extra_save):
+    # Trainer can go wrong if an extra save is being written (staged) now, or is that of the best step.
+    may_adopt_extra_save = best_step and (staging.current() is not None or best_is_extra_save)
+    if not may_adopt_extra_save:
         yield
         return
 

@@ -55,13 +55,14 @@ def _full_file(save: Save) -> Path | None:
     """Return a file that has all of the save's state, or None if that is split among files or among ranks."""
     files = save.state_files
     # If zrun has seen weights in no file, it has missed some contents, so its observations are ignored.
-    holds = (
-        save.contents_by_file if any(contents & Holds.WEIGHTS for contents in save.contents_by_file.values()) else {}
-    )
+    has_seen_weights = any(contents & Holds.WEIGHTS for contents in save.contents_by_file.values())
+    known_contents = save.contents_by_file if has_seen_weights else {}
     # With model.pt and optimizer.pt, this is WEIGHTS | OPTIMIZER, and neither file is full.
-    everything = reduce(or_, (holds.get(path, 0) for path in files))
+    everything = reduce(or_, (known_contents.get(path, 0) for path in files))
     # A file of unknown contents counts as full. A .distcp file never does: it is a shard of a distributed checkpoint.
-    full_files = [path for path in files if holds.get(path, everything) == everything and path.suffix != ".distcp"]
+    full_files = [
+        path for path in files if known_contents.get(path, everything) == everything and path.suffix != ".distcp"
+    ]
 
     # Names that differ only in a number, such as rank0.pt and rank1.pt, have the same pattern.
     if not full_files or len(set(map(pattern, full_files))) < len(full_files):

@@ -123,7 +123,7 @@ class _Purger:
         name = f"tensorboard-{hashlib.sha256(ascii(directory).encode()).hexdigest()[:16]}"
         earlier_leads = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
         is_first_point = directory not in self._largest_leads
-        # Without earlier leads, no attempt has written points to hide. And every lead must show a count of steps.
+        # Without earlier leads, no attempt has written points to hide. A lead of _OTHER_UNIT rules a marker out.
         if is_first_point and earlier_leads and max(lead, *earlier_leads) < _OTHER_UNIT:
             last_valid_point = int(env.get(env.RESUME_STEP)) + max(earlier_leads)
             self._purge(writer, first_step=max(1, last_valid_point + 1))

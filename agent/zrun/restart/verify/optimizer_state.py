@@ -35,7 +35,8 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
     rates = []
     for name, optimizer in _with_nested(optimizers).items():
         # Take "0" and "0/inner:optimizers.1", but not the wrapped "0/inner:base_optimizer".
-        groups = getattr(optimizer, "param_groups", ()) if name[-1].isdigit() else ()
+        is_wrapped = not name[-1].isdigit()
+        groups = () if is_wrapped else getattr(optimizer, "param_groups", ())
         if groups:
             rates.append([float(group.get("lr") or 0) for group in groups])
     return Sample(state=digests.take({str(index): tensor for index, tensor in enumerate(tensors)}, limit), rates=rates)

@@ -29,12 +29,12 @@ class Accumulation:
 
     def __init__(self, train_state: TrainState) -> None:
         self._train_state = train_state
-        self._stepped = False
+        self._has_any_optimizer_run = False
         self._versions: list[int] = []
         """Version counters of the trained parameters after the previous step, if no optimizer ran in it."""
-        self._ran: set[int] = set()
-        """The ids of the optimizers that have run in the current step."""
-        self._carried: dict[int, tuple[str, torch.Tensor, weakref.ref[torch.Tensor]]] = {}
+        self._ids_of_run_optimizers: set[int] = set()
+        """This and `_has_any_optimizer_run` cover only the current step."""
+        self._carried_gradients: dict[int, tuple[str, torch.Tensor, weakref.ref[torch.Tensor]]] = {}
         """By id of an optimizer that was idle in the last resumable step: its name, a parameter and its gradient."""
         self.unprotected_optimizers: set[str] = set()
         """Optimizers that have consumed gradients from a step that another optimizer made resumable."""
@@ -49,15 +49,15 @@ class Accumulation:
 
     def under_way(self) -> bool:
         """Whether the step that has just ended leaves gradients that no optimizer has consumed."""
-        stepped, self._stepped = self._stepped, False
-        if stepped and len(self._train_state.optimizers) > 1:
+        has_any_optimizer_run, self._has_any_optimizer_run = self._has_any_optimizer_run, False
+        if has_any_optimizer_run and len(self._train_state.optimizers) > 1:
             self._track_idle_optimizers()
-        self._ran.clear()
+        self._ids_of_run_optimizers.clear()
 
         # An engine such as DeepSpeed knows itself whether it is between two updates.
         if self._train_state.engine_accumulating():
             return True
-        if stepped or not self._train_state.optimizers:
+        if has_any_optimizer_run or not self._train_state.optimizers:
             self._versions = []
             return False
 
@@ -75,16 +75,16 @@ class Accumulation:
     def _track_idle_optimizers(self) -> None:
         """Remember one gradient of each optimizer that has not run, to see later whether its update still uses it."""
         for name, optimizer in self._train_state.optimizers.items():
-            if id(optimizer) not in self._ran:
+            if id(optimizer) not in self._ids_of_run_optimizers:
                 for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
                     if parameter.grad is not None:
-                        self._carried[id(optimizer)] = name, parameter, weakref.ref(parameter.grad)
+                        self._carried_gradients[id(optimizer)] = name, parameter, weakref.ref(parameter.grad)
                         break
 
     def _optimizer_stepped(self, optimizer: object) -> None:
-        self._stepped = True
-        self._ran.add(id(optimizer))
-        if carried := self._carried.pop(id(optimizer), None):
+        self._has_any_optimizer_run = True
+        self._ids_of_run_optimizers.add(id(optimizer))
+        if carried := self._carried_gradients.pop(id(optimizer), None):
             name, parameter, gradient_ref = carried
             # The same tensor means that zero_grad() has not dropped the gradient since that step.
             if parameter.grad is not None and parameter.grad is gradient_ref():

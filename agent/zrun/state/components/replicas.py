@@ -71,20 +71,22 @@ class Replicas:
             for shard in shards
         ]
         # Both ways to compare add the checksums that they compute here, by shard index. The WeightWatch reads them.
-        sums: dict[int, str] = {}
+        shard_checksums: dict[int, str] = {}
         self._compare_calls += 1
 
         # After an error, `digests` is None. That forces the full comparison, which raises the error on every rank.
-        digests, failure = _result_or_error(partial(self._group_digests, shards, weights, layout, sums, problem))
+        digests, failure = _result_or_error(
+            partial(self._group_digests, shards, weights, layout, shard_checksums, problem)
+        )
         digests_of_ranks = self.consensus.gather_on_rank_zero(digests)
         is_confirmed = self.consensus.broadcast_from_rank_zero(
             self.consensus.rank == 0 and _consistent(digests_of_ranks)
         )
         if not is_confirmed:
-            self._compare_fully(shards, sums, failure)
+            self._compare_fully(shards, shard_checksums, failure)
             self._layout = layout
 
-        self._weight_watch.check(shards, weights, sums, self._comparison)
+        self._weight_watch.check(shards, weights, shard_checksums, self._comparison)
         return self._comparison
 
     def _group_digests(
@@ -92,7 +94,7 @@ class Replicas:
         shards: Sequence[Shard],
         weights: Collection[str],
         layout: list[Any],
-        sums: dict[int, str],
+        shard_checksums: dict[int, str],
         problem: str | None,
     ) -> dict[str, str] | None:
         """Return a digest for each replica group, or None to ask for a full comparison."""
@@ -101,10 +103,10 @@ class Replicas:
         if layout != self._layout or self._may_have_converged():
             return None
 
-        # The watch for divergence needs separate checksums of some weights. Add them to `sums` for its next `check`.
+        # The WeightWatch's next `check` needs separate checksums of some weights.
         shared = [index for group in self._own_groups.values() for index in group.indices]
         watched = [index for index in shared if self._weight_watch.needs_own_checksum(shards[index], weights)]
-        _add_checksums(sums, shards, watched)
+        _add_checksums(shard_checksums, shards, watched)
 
         # For the digests, checksums over packs of several tensors are enough.
         return {
@@ -121,16 +123,18 @@ class Replicas:
             len(groups) > 1 for groups in self._comparison.holders_by_content
         )
 
-    def _compare_fully(self, shards: Sequence[Shard], sums: dict[int, str], earlier_failure: str | None) -> None:
+    def _compare_fully(
+        self, shards: Sequence[Shard], shard_checksums: dict[int, str], earlier_failure: str | None
+    ) -> None:
         described, failure = _result_or_error(lambda: [describe_shard(shard) for shard in shards])
         self._raise_everywhere(earlier_failure or failure)
 
         # `compare_parts` asks for the checksums that it needs. It lets one process act for several ranks, so its
         # arguments and results are lists with an item per rank. Here each has one item.
         def checksums_of(indices: list[list[int]]) -> list[dict[int, str]]:
-            _, checksum_failure = _result_or_error(lambda: _add_checksums(sums, shards, indices[0]))
+            _, checksum_failure = _result_or_error(lambda: _add_checksums(shard_checksums, shards, indices[0]))
             self._raise_everywhere(checksum_failure)
-            return [sums]
+            return [shard_checksums]
 
         (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, preferred=self._writers)
         self._own_groups = _replica_groups(shards, self._comparison.equal_ranks)
@@ -150,9 +154,9 @@ def _result_or_error(compute: Callable[[], Any]) -> tuple[Any, str | None]:
         return None, str(error) or type(error).__name__
 
 
-def _add_checksums(sums: dict[int, str], shards: Sequence[Shard], indices: Sequence[int]) -> None:
-    missing = [index for index in indices if index not in sums]
-    sums.update(zip(missing, checksums([shards[index].local for index in missing]), strict=True))
+def _add_checksums(shard_checksums: dict[int, str], shards: Sequence[Shard], indices: Sequence[int]) -> None:
+    missing = [index for index in indices if index not in shard_checksums]
+    shard_checksums.update(zip(missing, checksums([shards[index].local for index in missing]), strict=True))
 
 
 def _replica_groups(shards: Sequence[Shard], equal: Sequence[Ranks]) -> dict[str, _ReplicaGroup]:

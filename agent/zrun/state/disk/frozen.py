@@ -72,10 +72,10 @@ class FrozenTensors:
         self._train_state = train_state
         self._consensus = consensus
         self._warn = warn
-        self._writers = writers
+        self._ranks_reaching_store = writers
 
-        self._comparison = FileComparison(warn)
-        self._storage = FrozenStorage(train_state, self._comparison, store)
+        self._file_comparison = FileComparison(warn)
+        self._storage = FrozenStorage(train_state, self._file_comparison, store)
         self.step_done = self._storage.store_next_batch
 
         self.bytes = 0
@@ -84,7 +84,7 @@ class FrozenTensors:
         """The names of the frozen tensors."""
         self._initial_shards: dict[str, FrozenShard] = {}
         """This rank's frozen shards at the start of the training. Here and below, a shard's key is `Shard.key`."""
-        self._replicated: set[str] = set()
+        self._replicated_keys: set[str] = set()
         """The shards that other ranks hold too."""
         _, self._built_shards = self._identify()
         """The frozen shards as the script has built them, before any restore."""
@@ -99,7 +99,7 @@ class FrozenTensors:
 
     @property
     def files(self) -> ModelFiles:
-        return self._comparison.files
+        return self._file_comparison.files
 
     # Before the first step
 
@@ -129,19 +129,19 @@ class FrozenTensors:
         try:
             # The ranks find out which of their shards are equal. The callback would report weights that have diverged,
             # but `()` names no weights to check.
-            replicas = Replicas(self._consensus, lambda _: None, self._writers).compare(shards, ())
+            replicas = Replicas(self._consensus, lambda _: None, self._ranks_reaching_store).compare(shards, ())
         except CheckpointError:  # on every rank
             return  # `_initial_shards` stays empty, so nothing is ever omitted
 
         # A shard's owner is the rank that would write it to a checkpoint.
         owned = {shards[index].key: initial_shards[shards[index].key] for index in replicas.shards_to_write}
-        self._replicated = {
+        self._replicated_keys = {
             shard.key for shard, equal in zip(shards, replicas.equal_ranks, strict=True) if len(equal) > 1
         }
 
         untouched_by_restore = {key for key, shard in initial_shards.items() if self._built_shards.get(key) == shard}
         as_set_up = [shard for shard in shards if shard.key in untouched_by_restore]
-        self._comparison.start(self._train_state, owned, as_set_up)
+        self._file_comparison.start(self._train_state, owned, as_set_up)
         if from_scratch and not self.files.paths:
             self._may_be_rebuilt = untouched_by_restore
 
@@ -182,12 +182,12 @@ class FrozenTensors:
         writer = self._storage.writer
         if writer is not None:
             writer.forget_deleted()
-        self._comparison.thread.wait(_COMPARING_S)
+        self._file_comparison.thread.wait(_COMPARING_S)
 
         # `uncompared` shards begin like a tensor in the files, but the rest is still unchecked. `unstored` ones are in
         # neither the files nor the store. The comparison's thread may move a key from the first set to the second, so
         # reading them in this order misses none.
-        uncompared = set(self._comparison.uncompared_keys)
+        uncompared = set(self._file_comparison.uncompared_keys)
         unstored = self._storage.unstored_keys()
 
         # Both kinds must normally be saved. Only a stop, which is short of time, counts on getting some of them later.
@@ -200,7 +200,7 @@ class FrozenTensors:
 
     def _add_keys_of_other_owners(self, must_save: set[str]) -> set[str]:
         """Pool the ranks' keys. Only its owner knows that a shard must be saved, but another holder may write it."""
-        lists_of_ranks = self._consensus.gather_distinct(sorted(must_save & self._replicated))
+        lists_of_ranks = self._consensus.gather_distinct(sorted(must_save & self._replicated_keys))
         return must_save | {key for keys, _rank in lists_of_ranks for key in keys}
 
     def _unchanged(self, chosen: Mapping[int, Shard]) -> dict[int, str]:
@@ -225,12 +225,14 @@ class FrozenTensors:
         """
         if self._omittable_in_memory is not None:
             return True
-        if self._consensus.on_any_rank(self._comparison.thread.busy):
+        if self._consensus.on_any_rank(self._file_comparison.thread.busy):
             return False
 
         self._omittable_in_memory = set()
         if not self._consensus.on_any_rank(any(map(may_be_rewritten, self.files.paths))):
-            must_save = self._add_keys_of_other_owners(self._comparison.shards.keys() - self._comparison.keys_in_files)
+            must_save = self._add_keys_of_other_owners(
+                self._file_comparison.shards.keys() - self._file_comparison.keys_in_files
+            )
             self._omittable_in_memory = self._initial_shards.keys() - must_save
         return True
 
@@ -249,8 +251,8 @@ class FrozenTensors:
 
         They are the frozen tensors' names, the content ids found in the files, and the files' sizes and mtimes.
         """
-        in_files = self._comparison.ids_in_files()
-        return {"names": self._names, "found": in_files, "files": self._comparison.file_sizes_and_mtimes}
+        in_files = self._file_comparison.ids_in_files()
+        return {"names": self._names, "found": in_files, "files": self._file_comparison.file_sizes_and_mtimes}
 
     # A stop before the comparison or the store is complete
     #
@@ -289,7 +291,7 @@ class FrozenTensors:
 
     def wait(self) -> None:
         """Wait for the comparison with the files, and for the writes that were started."""
-        self._comparison.thread.wait()
+        self._file_comparison.thread.wait()
         if self._storage.writer is not None:
             self._storage.writer.wait()
 
@@ -298,10 +300,10 @@ class FrozenTensors:
         if self._stop_by is not None:
             return
         atexit.unregister(self._at_exit)
-        self._comparison.cancel()
+        self._file_comparison.cancel()
         if self._storage.writer is not None:
             self._storage.writer.cancel()
-        self._comparison.thread.wait(_CLOSING_S)
+        self._file_comparison.thread.wait(_CLOSING_S)
 
 
 def frozen_bytes(train_state: TrainState) -> int:

@@ -229,13 +229,15 @@ class SealedCheckpoints(Saver):
         """Wait for all ranks, by exchanging a number that nobody uses."""
         self.consensus.gather_integers(0)
 
-    def seal_and_report(self, checkpoint: Path, step: int, own: Any = None, *, writer: bool, started_at: float) -> None:
+    def seal_and_report(
+        self, checkpoint: Path, step: int, rank_value: Any = None, *, writer: bool, started_at: float
+    ) -> None:
         """Seal and report a checkpoint that all ranks have written.
 
         Args:
             checkpoint: The file or directory.
             step: The framework's step number.
-            own: A JSON value to store for this rank, such as its position in the data.
+            rank_value: A JSON value to store for this rank, such as its position in the data.
             writer: Whether this rank writes the seal. Set it on one rank per file system.
             started_at: The monotonic time at which the save started.
 
@@ -244,7 +246,7 @@ class SealedCheckpoints(Saver):
             facts = {
                 "seed": self.seed,
                 "arrivals": [order.state() for order in self._bucket_orders],  # the layout of DDP's buckets
-                "ranks": self.consensus.gather(own),
+                "ranks": self.consensus.gather(rank_value),
             }
             files = [RankFileOutcome(*fields) for fields in self.consensus.gather(self._model_extras.write(checkpoint))]
             if any(file.digest for file in files):

@@ -29,13 +29,13 @@ class RepeatedPrologue:
     The constructor copies the state before that code, and `undo` puts it back. Weights are only checked, not copied.
     """
 
-    def __init__(self, context: RankContext, train_state: TrainState, state: RunState) -> None:
+    def __init__(self, context: RankContext, train_state: TrainState, run_state: RunState) -> None:
         self._context = context
         self._train_state = train_state
-        self._state = state
-        self._values = deepcopy(state.values)
-        self._stateful = [(owner, _copied(owner.state_dict())) for owner in train_state.stateful.values()]
-        self._groups = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
+        self._run_state = run_state
+        self._run_state_copy = deepcopy(run_state.values)
+        self._state_dict_copies = [(owner, _copied(owner.state_dict())) for owner in train_state.stateful.values()]
+        self._group_copies = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
         self._versions = self._live_versions()
         # With `rng: stream`, the generators are not seeded at each step, so repeated draws would shift all later ones.
         self._rng = rng.capture() if context.settings.rng == "stream" else None
@@ -46,22 +46,22 @@ class RepeatedPrologue:
         return [parameter._version for parameter in parameters if not parameter.is_inference()]  # noqa: SLF001
 
     def undo(self) -> None:
-        if self._versions != self._live_versions() or len(self._groups) != len(self._train_state.param_groups()):
+        if self._versions != self._live_versions() or len(self._group_copies) != len(self._train_state.param_groups()):
             self._context.report_risk(
                 Risk.INEXACT_RESUME,
                 "the code before run.batches() changes weights or parameter groups, and ran twice in the resumed epoch",
                 "run it only `if run.batch_index == 0`",
             )
 
-        for owner, state_dict in self._stateful:
+        for owner, state_dict in self._state_dict_copies:
             owner.load_state_dict(state_dict)
-        for group, saved in zip(self._train_state.param_groups(), self._groups, strict=False):
+        for group, saved in zip(self._train_state.param_groups(), self._group_copies, strict=False):
             for key in saved.keys() - {"params"}:
                 if isinstance(group.get(key), torch.Tensor):
                     group[key].detach().copy_(saved[key])  # in place, since a compiled step may refer to this tensor
                 else:
                     group[key] = saved[key]
-        self._state.assign(self._values)
+        self._run_state.assign(self._run_state_copy)
         if self._rng is not None:
             rng.apply(self._rng)
 
@@ -94,7 +94,13 @@ class ResumedCount:
         """
         due = self._due
         self._due = False
-        if due and all(map(only_tests_batch_index, self.index_reads)) and not only_iterates_batches(self.batches_call):
+        if not due:
+            return
+
+        counts_from_batch_index = not all(map(only_tests_batch_index, self.index_reads))
+        if counts_from_batch_index:
+            return
+        if not only_iterates_batches(self.batches_call):
             self._context.report_risk(
                 Risk.INEXACT_RESUME,
                 "the job resumed in the middle of an epoch, so any code that counts run.batches() restarts at 0",

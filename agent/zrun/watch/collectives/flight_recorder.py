@@ -27,8 +27,7 @@ class FlightDump:
     def __init__(self, rank: RankContext, path: Path) -> None:
         self._rank = rank
         self._path = path
-        self._answered = 0
-        """The number of the last request that was taken up."""
+        self._last_handled_request = 0
         self._guard = Guard("flight recorder dump", rank.warn)
         self.thread: threading.Thread | None = None
 
@@ -38,9 +37,11 @@ class FlightDump:
         Only zrun's watcher thread does so. Calls from the training thread, `at_boundary` of a step, are ignored.
         """
         request = self._rank.heartbeat.flight_dump_request_count() if self._rank.heartbeat is not None else 0
-        if at_boundary or request == self._answered or (self.thread is not None and self.thread.is_alive()):
+        if at_boundary or request == self._last_handled_request:
             return
-        self._answered = request
+        if self.thread is not None and self.thread.is_alive():
+            return  # the previous dump is still running, so a later poll takes up this request
+        self._last_handled_request = request
 
         if "zrun.watch.collectives.recorder" not in sys.modules:  # the script has not imported torch
             self._write()

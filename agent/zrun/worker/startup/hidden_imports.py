@@ -57,7 +57,7 @@ class ImportEffects:
 class HiddenImports:
     """The import finder and loader for the `modules` that have been taken out of sys.modules.
 
-    `record` is the file that lists the earlier attempt's imports. `first` is the first of them that the standby has
+    `record_path` lists the earlier attempt's imports. `first_import` is the first of them that the standby has
     repeated. It names the module, and describes the process just before that import: its variables, sys.path and so on.
     `start_over` replaces this process by a new interpreter.
     """
@@ -67,17 +67,17 @@ class HiddenImports:
         rank: RankContext,
         modules: dict[str, ModuleType],
         effects: ImportEffects,
-        first: Import,
-        record: Path,
+        first_import: Import,
+        record_path: Path,
         start_over: Callable[[], None],
     ) -> None:
         self._rank = rank
         self._hidden = modules
         self._effects = effects
-        self._first = first
-        self._record = record
+        self._first_import = first_import
+        self._record_path = record_path
         self._start_over = start_over
-        self._state = ProcessState(own_modules.script_dir())
+        self._process_state = ProcessState(own_modules.script_dir())
         """Tells how the process has changed since now, which is before the script's first line."""
 
         self._must_set_late_variables = bool(effects.late_variables)
@@ -97,8 +97,9 @@ class HiddenImports:
 
         # The preloaded modules are valid only if the process is now as it was before that import in the earlier
         # attempt. A forked child of the rank cannot start over, and uses them anyway.
-        first_import = self._first
-        if not self._rank.is_forked_child and self._state.describe_before_import(first_import.module) != first_import:
+        first_import = self._first_import
+        can_start_over = not self._rank.is_forked_child
+        if can_start_over and self._process_state.describe_before_import(first_import.module) != first_import:
             self._rank.warn(
                 f"before it imports {first_import.module}, the script does something other than in the previous "
                 "attempt, so it starts over without the standby's imports"
@@ -125,7 +126,7 @@ class HiddenImports:
         """Once the modules are back, set the variables of torch's submodules, unless the script has set them."""
         if at_boundary and self._must_set_late_variables and not self._hidden:
             self._must_set_late_variables = False
-            changed = self._state.variables()
+            changed = self._process_state.variables()
             env.set_or_unset(
                 {name: value for name, value in self._effects.late_variables.items() if name not in changed}
             )
@@ -140,11 +141,11 @@ class HiddenImports:
         # Wait for a second step number. The first may only be the step that the script has resumed from.
         if len(self._seen_steps) > 1:
             self._must_compare_variables = False
-            self._warn_of_variables(without_secrets(self._state.variables()))
+            self._warn_of_variables(without_secrets(self._process_state.variables()))
 
     def _warn_of_variables(self, current: Variables) -> None:
         """Warn of variables that a preloaded library has read, and to which the script now gives other values."""
-        recorded = ImportRecord.read(self._record).variables
+        recorded = ImportRecord.read(self._record_path).variables
         if recorded is None:
             return  # the earlier attempt completed no step, or its record is lost, so there is nothing to compare with
 

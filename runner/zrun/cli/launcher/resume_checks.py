@@ -33,7 +33,14 @@ def check_resumable(target: Target, folder: RunFolder, stored: StoredSpec, *, ro
 def check_not_held(target: Target) -> None:
     """Raise UsageError if a Slurm job may still continue the run, which is then *held*."""
     standing = slurm_queue.look_up(target.folder)
-    if standing is not None and (standing.excludes_other_jobs if slurm_job.from_env() else standing.may_continue_run):
+    if standing is None:
+        return
+
+    # A user's batch script may submit its successor before it ends, and that one must be able to take the run. So the
+    # test is narrower inside an allocation.
+    is_in_allocation = bool(slurm_job.from_env())
+    is_held = standing.excludes_other_jobs if is_in_allocation else standing.may_continue_run
+    if is_held:
         raise UsageError(f"{target.job} is live", target.resume_hint())
 
 

@@ -18,25 +18,25 @@ class ChangeFeed:
     """
 
     def __init__(self) -> None:
-        self._versions: dict[str, int] = {}
-        self._version = 0
+        self._version_by_job: dict[str, int] = {}
+        self._newest_version = 0
         self._readers: set[asyncio.Event] = set()
-        self._over = False
+        self._is_closed = False
         self._interruptions = 0
 
     def mark_changed(self, job: str) -> None:
-        self._version += 1
-        self._versions[job] = self._version
+        self._newest_version += 1
+        self._version_by_job[job] = self._newest_version
         for reader in self._readers:
             reader.set()
 
     def forget(self, job: str) -> None:
         """Stop tracking a job that was evicted from memory."""
-        self._versions.pop(job, None)
+        self._version_by_job.pop(job, None)
 
     def close(self) -> None:
         """End all streams before the server stops."""
-        self._over = True
+        self._is_closed = True
         for reader in self._readers:
             reader.set()
 
@@ -53,16 +53,16 @@ class ChangeFeed:
 
         `allowed` tells whether the client's credential is still valid. It is asked before each batch.
         """
-        if after > self._version:
+        if after > self._newest_version:
             after = 0  # a version from before the coordinator restarted
 
         wake = asyncio.Event()
         self._readers.add(wake)
         interruptions_at_start = self._interruptions
         try:
-            while not self._over and interruptions_at_start == self._interruptions:
+            while not self._is_closed and interruptions_at_start == self._interruptions:
                 wake.clear()
-                batch = sorted((version, job) for job, version in self._versions.items() if version > after)
+                batch = sorted((version, job) for job, version in self._version_by_job.items() if version > after)
                 if batch and not allowed():
                     return
                 if batch:
@@ -70,7 +70,7 @@ class ChangeFeed:
                     yield batch
 
                 await wake.wait()
-                if not self._over:
+                if not self._is_closed:
                     await asyncio.sleep(EVERY_S)
         finally:
             self._readers.discard(wake)

@@ -15,9 +15,9 @@ from typing import Final
 
 _NEVER_USER_CODE: Final = ("/site-packages/", "/dist-packages/", "/rank-path/zrun/")
 """Installed packages and zrun are never user code, even if the virtual environment or run is inside the project."""
-_LIBRARY: Final = re.compile(r"^.*?/lib(?:64)?/python\d+(?:\.\d+)?t?/")
+_ANY_STDLIB: Final = re.compile(r"^.*?/lib(?:64)?/python\d+(?:\.\d+)?t?/")
 """The standard library of any python."""
-_STDLIB: Final = tuple(f"{sysconfig.get_paths()[name]}/" for name in ("stdlib", "platstdlib"))
+_THIS_STDLIB_DIRS: Final = tuple(f"{sysconfig.get_paths()[name]}/" for name in ("stdlib", "platstdlib"))
 _THREAD: Final = re.compile(r"^(?:Current thread|Thread) .*$", re.MULTILINE)
 _FAULTHANDLER_FRAME: Final = re.compile(
     r'^ +File "(?P<file>.+)", line (?P<line>\d+)(?:,? in (?P<function>\S+))?', re.MULTILINE
@@ -39,7 +39,7 @@ def _is_torch_on_disk(path: str) -> bool:
 class UserCode:
     """Tells the user's files from those of libraries and of zrun."""
 
-    own: tuple[str, ...] = ()
+    user_dirs: tuple[str, ...] = ()
     """The user's directories, the script's first."""
     ours: tuple[str, ...] = ()
     """zrun's directories."""
@@ -59,9 +59,9 @@ class UserCode:
         ):
             return False
         # For example, the user's /project/ may contain /project/conda/lib/python3.12/, whose files are not theirs.
-        match = _LIBRARY.match(file)
-        library_length = max(len(match[0]) if match else 0, _longest(file, _STDLIB))
-        return library_length == 0 or _longest(file, self.own) > library_length
+        match = _ANY_STDLIB.match(file)
+        stdlib_length = max(len(match[0]) if match else 0, _longest_prefix(file, _THIS_STDLIB_DIRS))
+        return stdlib_length == 0 or _longest_prefix(file, self.user_dirs) > stdlib_length
 
     def innermost(self, frames: Sequence[tuple[str, int]]) -> tuple[str, int] | None:
         """Return the innermost user frame of `frames`, which are ordered outermost first."""
@@ -115,11 +115,11 @@ def functions_in(text: str) -> list[tuple[str, str]]:
 
 
 def _find_frames(text: str) -> list[re.Match[str]]:
-    thread_dump = _main_thread(text)
+    thread_dump = _crashed_or_main_thread(text)
     return list(_FAULTHANDLER_FRAME.finditer(thread_dump)) or list(_PY_SPY_FRAME.finditer(thread_dump))
 
 
-def _main_thread(text: str) -> str:
+def _crashed_or_main_thread(text: str) -> str:
     """Return the part of a dump that shows the crashed thread, or else the main thread."""
     starts = [match.start() for match in _THREAD.finditer(text)]
     threads = [text[start:end] for start, end in zip(starts, [*starts[1:], len(text)], strict=False)] or [text]
@@ -128,7 +128,7 @@ def _main_thread(text: str) -> str:
     return next((thread for thread in threads if wanted_heading in thread.partition("\n")[0]), threads[-1])
 
 
-def _longest(file: str, folders: Iterable[str]) -> int:
+def _longest_prefix(file: str, folders: Iterable[str]) -> int:
     """Return the length of the longest of the `folders` that contains `file`, or 0."""
     return max((len(folder) for folder in folders if file.startswith(folder)), default=0)
 

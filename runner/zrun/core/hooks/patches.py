@@ -79,9 +79,13 @@ def _inherited_names() -> list[str]:
 def is_disabled(feature: Feature, disabled: Collection[str]) -> bool:
     """Whether the names in `disable_hooks` turn the feature off."""
     is_left_out = ALL in disabled or feature.layer.is_disabled(disabled)
-    # `all` and a layer's name spare the essential features. `gpu` turns off those that call the device's driver.
-    if (is_left_out and not feature.essential) or (GPU in disabled and feature.on_device):
+    # `all` and a layer's name turn off every feature but the essential ones.
+    if is_left_out and not feature.essential:
         return True
+    # `gpu` turns off the features that call the device's driver.
+    if GPU in disabled and feature.on_device:
+        return True
+
     # A feature cannot work without one of its required hooks, or without a feature that it needs.
     names = (feature.name, *(feature.name_of(hook) for hook in feature.hooks if hook.required))
     if any(name in disabled for name in names):

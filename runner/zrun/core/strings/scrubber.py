@@ -12,7 +12,7 @@ from typing import Final
 
 from zrun.core.strings.redact import MASK, Redactor, looks_secret
 
-_SHORTEST_GUESS: Final = 8
+_MIN_SECRET_LENGTH: Final = 8
 """A shorter value is hidden only beside its name: `USE_AUTH=true` must not erase every `true`."""
 _VALUE: Final = r"""(?P<value>[^\s"'\\,;&]+)"""
 _NAMED: Final = (
@@ -41,10 +41,10 @@ class Scrubber:
         self._redactor = Redactor(secrets)
 
     def learn_variables(self, variables: Mapping[str, str]) -> None:
-        self._guess(value for name, value in variables.items() if looks_secret(name))
+        self._add_suspected_secrets(value for name, value in variables.items() if looks_secret(name))
 
     def learn_text(self, text: str) -> None:
-        self._guess(_named_values(text))
+        self._add_suspected_secrets(_named_values(text))
 
     def scrub(self, text: str) -> str:
         text = _FORMATS.sub(MASK, self._redactor.text(text))
@@ -52,8 +52,8 @@ class Scrubber:
             text = pattern.sub(_hide_value, text)
         return text
 
-    def _guess(self, values: Iterable[str]) -> None:
-        self._redactor.add_secrets([value for value in values if len(value) >= _SHORTEST_GUESS and value != MASK])
+    def _add_suspected_secrets(self, values: Iterable[str]) -> None:
+        self._redactor.add_secrets([value for value in values if len(value) >= _MIN_SECRET_LENGTH and value != MASK])
 
 
 @lru_cache(1024)
@@ -61,7 +61,7 @@ def find_secrets(words: tuple[str, ...]) -> frozenset[str]:
     """Return the credentials in a command that are long enough to be hidden wherever they appear."""
     text = json.dumps(words, ensure_ascii=False)
     candidates = [*_named_values(text), *_FORMATS.findall(text)]
-    return frozenset(candidate for candidate in candidates if len(candidate) >= _SHORTEST_GUESS)
+    return frozenset(candidate for candidate in candidates if len(candidate) >= _MIN_SECRET_LENGTH)
 
 
 @lru_cache(1024)

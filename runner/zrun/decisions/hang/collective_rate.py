@@ -15,7 +15,7 @@ IDLE_CPU: Final = 0.05
 """In cores. A process that only waits uses less."""
 _MIN_COLLECTIVES: Final = 20
 """The minimum number of collectives that indicates a loop."""
-_MIN_REPORTS: Final = 5
+_MIN_BEATS: Final = 5
 """Reports with new collectives that indicate a loop. The initial weight broadcast may span one or two."""
 _REPORT_INTERVAL_S: Final = 0.9
 """Reports arrive once per second."""
@@ -29,10 +29,10 @@ class CollectiveRate:
     time at which the rank last showed work is kept too, because only idle time counts against the limit.
     """
 
-    _sequence: int = 0
+    _collectives: int = 0
     _beats: int = 0
     _beat_at: float = -math.inf
-    _longest_s: float = 0.0
+    _longest_gap_s: float = 0.0
     _worked_at: float = -math.inf
 
     def record(self, row: RankRow, now: float) -> None:
@@ -42,10 +42,10 @@ class CollectiveRate:
             self._worked_at = now
 
         # Reports that follow each other within a second make only one beat, so that a short burst is no loop.
-        if row.collectives_entered > self._sequence and now - self._beat_at >= _REPORT_INTERVAL_S:
+        if row.collectives_entered > self._collectives and now - self._beat_at >= _REPORT_INTERVAL_S:
             if self._beats:
-                self._longest_s = max(self._longest_s, now - self._beat_at)
-            self._sequence = row.collectives_entered
+                self._longest_gap_s = max(self._longest_gap_s, now - self._beat_at)
+            self._collectives = row.collectives_entered
             self._beats += 1
             self._beat_at = now
 
@@ -54,10 +54,11 @@ class CollectiveRate:
 
     def limit(self) -> Limit | None:
         """Return how long this rank may idle while others wait, or None after too few collectives."""
-        if self._sequence < _MIN_COLLECTIVES:
+        if self._collectives < _MIN_COLLECTIVES:
             return None
 
         # After only a few beats, the rank may still be in its set-up, and gets the longer minimum: 60 s instead of 8 s.
-        seconds = max(WARM_FLOOR_S if self._beats >= _MIN_REPORTS else PHASE_FLOOR_S, FACTOR * self._longest_s)
-        source = f"no steps reported; {self._sequence} collectives ran, at most {format_seconds(self._longest_s)} apart"
+        seconds = max(WARM_FLOOR_S if self._beats >= _MIN_BEATS else PHASE_FLOOR_S, FACTOR * self._longest_gap_s)
+        longest_gap = format_seconds(self._longest_gap_s)
+        source = f"no steps reported; {self._collectives} collectives ran, at most {longest_gap} apart"
         return Limit("setup", seconds, source)

@@ -54,39 +54,40 @@ class Viewer:
 
     def __init__(self, own: OwnCode, held: Mapping[int, str]) -> None:
         self._own = own
-        self._held = held
+        self._model_tensor_names = held
 
     def view(self, value: Any) -> View:
         """Describe a value other than an immutable one, such as a number. Raises UnseenError."""
-        kind = type(value)
-        if kind is Scope:
+        value_type = type(value)
+        if value_type is Scope:
             return View(Kind.SCOPE, value.position, members=dict(value.variables))
-        if issubclass(kind, CONTAINERS):
-            return (
-                view_set(value, self.view, self._held) if issubclass(kind, (set, frozenset)) else _of_container(value)
-            )
-        if issubclass(kind, (str, bytes)):
-            return View(Kind.TEXT, name_of(kind))
+        if issubclass(value_type, CONTAINERS):
+            if issubclass(value_type, (set, frozenset)):
+                return view_set(value, self.view, self._model_tensor_names)
+            return _of_container(value)
+        if issubclass(value_type, (str, bytes)):
+            return View(Kind.TEXT, name_of(value_type))
 
-        if issubclass(kind, torch.UntypedStorage):
-            return view_storage(value, self._held)
-        if issubclass(kind, torch.Tensor):
-            return view_tensor(value, self._held)
-        if issubclass(kind, (nn.Module, Optimizer, DataLoader, torch.amp.GradScaler)):
+        if issubclass(value_type, torch.UntypedStorage):
+            return view_storage(value, self._model_tensor_names)
+        if issubclass(value_type, torch.Tensor):
+            return view_tensor(value, self._model_tensor_names)
+        if issubclass(value_type, (nn.Module, Optimizer, DataLoader, torch.amp.GradScaler)):
             return view_torch_object(value)
-        if kind in {FunctionType, MethodType, BuiltinFunctionType, functools.partial} or caches.is_cache(kind):
+        is_function = value_type in {FunctionType, MethodType, BuiltinFunctionType, functools.partial}
+        if is_function or caches.is_cache(value_type):
             return view_callable(value, self._own)
         # SystemRandom draws from the operating system, and has no state to save.
-        if is_random_generator(value) and not issubclass(kind, random.SystemRandom):
+        if is_random_generator(value) and not issubclass(value_type, random.SystemRandom):
             return self._of_random(value)
 
-        if kind is GeneratorType:
+        if value_type is GeneratorType:
             return view_generator(value)
-        if issubclass(kind, _BaseDataLoaderIter):
+        if issubclass(value_type, _BaseDataLoaderIter):
             return view_pass(value)
-        if kind.__module__ in {"builtins", "itertools"} and hasattr(kind, "__next__"):
+        if value_type.__module__ in {"builtins", "itertools"} and hasattr(value_type, "__next__"):
             return view_iterator(value)
-        if issubclass(kind, io.IOBase) and not self._own.includes_module(kind.__module__):
+        if issubclass(value_type, io.IOBase) and not self._own.includes_module(value_type.__module__):
             return view_file(value)
         return view_library_value(value) or self._of_instance(value)
 
@@ -105,33 +106,33 @@ class Viewer:
 
     def _of_instance(self, value: Any) -> View:
         """View an object by its attributes, unless it needs no saving or keeps its state elsewhere."""
-        kind = type(value)
-        module = str(kind.__module__)
-        is_namespace = ".".join(name_of(kind)) in NAMESPACES
+        value_type = type(value)
+        module = str(value_type.__module__)
+        is_namespace = ".".join(name_of(value_type)) in NAMESPACES
 
         # A *service* is a library's object that holds no state of the training, such as a logger or a lock.
         # A threading.local counts as one only while nothing is stored in it.
-        has_local_values = kind is threading.local and bool(vars(value))
-        if is_service(kind) and not has_local_values and not self._own.includes_module(module):
-            return View(Kind.FIXED, name_of(kind))
+        has_local_values = value_type is threading.local and bool(vars(value))
+        if is_service(value_type) and not has_local_values and not self._own.includes_module(module):
+            return View(Kind.FIXED, name_of(value_type))
 
         # A thread, or a library's queue, socket or pool, has state that changes outside the loop and cannot be saved.
         # A multiprocessing.Value is exempt from this rule.
         is_shared_value = module == "multiprocessing.sharedctypes"
-        is_thread = issubclass(kind, threading.Thread)
+        is_thread = issubclass(value_type, threading.Thread)
         if is_thread or (is_in(module, _CONCURRENT) and not is_shared_value and not self._own.includes_module(module)):
-            raise UnseenError(f"a {kind.__name__}, and so belongs to another thread or process")
-        if not (is_namespace or is_python_class(kind)):
-            raise UnseenError(f"a {module}.{kind.__qualname__}, which keeps its state in native code")
-        return View(Kind.OBJECT, name_of(kind), members=state_attributes(value))
+            raise UnseenError(f"a {value_type.__name__}, and so belongs to another thread or process")
+        if not (is_namespace or is_python_class(value_type)):
+            raise UnseenError(f"a {module}.{value_type.__qualname__}, which keeps its state in native code")
+        return View(Kind.OBJECT, name_of(value_type), members=state_attributes(value))
 
 
-def is_python_class(kind: type) -> bool:
+def is_python_class(value_type: type) -> bool:
     """Whether an instance has no state but its attributes, even if the class has a `__new__` of its own."""
     # A `__new__` written in Python is stored as a staticmethod. Any other belongs to a native class, whose instances
     # may have hidden fields. The last base, `object`, has none and is left out.
-    constructors = (vars(base).get("__new__") for base in kind.__mro__[:-1])
-    has_attributes = bool(kind.__dictoffset__) or hasattr(kind, "__slots__")
+    constructors = (vars(base).get("__new__") for base in value_type.__mro__[:-1])
+    has_attributes = bool(value_type.__dictoffset__) or hasattr(value_type, "__slots__")
     return has_attributes and all(
         constructor is None or isinstance(constructor, staticmethod) for constructor in constructors
     )
@@ -139,15 +140,15 @@ def is_python_class(kind: type) -> bool:
 
 def _of_container(value: Any) -> View:
     """View a dict or a sequence without running any of a subclass's code."""
-    kind = type(value)
-    members = state_attributes(value) if kind not in CONTAINERS else {}
+    value_type = type(value)
+    members = state_attributes(value) if value_type not in CONTAINERS else {}
     if isinstance(value, dict):
         pairs = list((OrderedDict if isinstance(value, OrderedDict) else dict).items(value))
         if isinstance(value, defaultdict):
             members["default_factory"] = value.default_factory
         keys = [key for key, _ in pairs]
-        return View(Kind.DICT, name_of(kind), keys=keys, items=[item for _, item in pairs], members=members)
+        return View(Kind.DICT, name_of(value_type), keys=keys, items=[item for _, item in pairs], members=members)
 
-    base: Any = next(candidate for candidate in (list, tuple, deque) if issubclass(kind, candidate))
-    shape = [*name_of(kind), value.maxlen if base is deque else None]
+    base: Any = next(candidate for candidate in (list, tuple, deque) if issubclass(value_type, candidate))
+    shape = [*name_of(value_type), value.maxlen if base is deque else None]
     return View(Kind.TUPLE if base is tuple else Kind.LIST, shape, items=list(base.__iter__(value)), members=members)

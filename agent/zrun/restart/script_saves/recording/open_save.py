@@ -31,9 +31,9 @@ class OpenSave:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
-        self._files = 0
-        self._files_of_last_save = 0
-        self._counters: Path | None = None
+        self._opened_file_count = 0
+        self._last_save_file_count = 0
+        self._io_counters_file: Path | None = None
         """The I/O counters of the thread that saves. None while the flag is down."""
         self._active_at = 0.0
         """When the save last showed any activity."""
@@ -41,19 +41,19 @@ class OpenSave:
         self._bytes_at_sample = 0
 
     def file_opened(self) -> None:
-        self._files += 1
-        if self._files > _MAX_FILES:
-            self._close()
+        self._opened_file_count += 1
+        if self._opened_file_count > _MAX_FILES:
+            self._lower_flag()
             return
         self._active_at = time.monotonic()
-        self._counters = Path(f"/proc/self/task/{threading.get_native_id()}/io")
+        self._io_counters_file = Path(f"/proc/self/task/{threading.get_native_id()}/io")
         self._rank.raise_flag(Flag.SAVING)
 
     def training_continues(self) -> None:
-        if self._files:
-            self._files_of_last_save = self._files
-            self._files = 0
-            self._close()
+        if self._opened_file_count:
+            self._last_save_file_count = self._opened_file_count
+            self._opened_file_count = 0
+            self._lower_flag()
 
     def poll(self, at_boundary: bool) -> None:
         """Lower the flag if the save has been quiet for long enough.
@@ -61,7 +61,7 @@ class OpenSave:
         The training thread calls this with `at_boundary`, as at the end of a step or just before it leaves a phase.
         The other calls come from zrun's watcher thread, and only those read /proc.
         """
-        if (counters := self._counters) is None:
+        if (counters := self._io_counters_file) is None:
             return
         now = time.monotonic()
         if not at_boundary and now - self._sampled_at >= _SAMPLE_S:
@@ -76,14 +76,16 @@ class OpenSave:
             self._active_at = now
 
         # The save seems complete once it has as many files as the last one, unless the phase SAVE still lasts.
-        has_all_files = 0 < self._files_of_last_save <= self._files and self._rank.phase()[0] is not Phase.SAVE
+        has_all_files = (
+            0 < self._last_save_file_count <= self._opened_file_count and self._rank.phase()[0] is not Phase.SAVE
+        )
         # The short limit includes _SAMPLE_S, because a write is noticed only at the next sample.
         quiet_limit_s = _LAST_FILE_S + _SAMPLE_S if has_all_files else _QUIET_S
         if now - self._active_at > quiet_limit_s:
-            self._close()
+            self._lower_flag()
 
-    def _close(self) -> None:
-        self._counters = None
+    def _lower_flag(self) -> None:
+        self._io_counters_file = None
         self._rank.lower_flag(Flag.SAVING)
 
 

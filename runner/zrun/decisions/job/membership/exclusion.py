@@ -49,8 +49,10 @@ def find_replacements(job: Job) -> list[str]:
 def can_continue_without(job: Job, nodes: Sequence[str]) -> bool:
     """Between attempts, return whether the job can replace these nodes, shrink, or queue for others."""
     # On a `shared` cluster, which serves several jobs, a job can always queue for other nodes.
-    if job.shared or job.spec is None:
-        return job.shared
+    if job.shared:
+        return True
+    if job.spec is None:
+        return False
     return len(find_available_nodes(job.nodes.values(), job.spec, nodes)) >= narrow_range(job, job.spec).nodes_min
 
 

@@ -114,28 +114,29 @@ def _decide_by_settings(
 
     # If all nodes are shutting down, the next two rules must not fail the job. A restart that finds no node ends it as
     # PREEMPTED instead (job/start.py).
-    all_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
-    if _is_max_restarts_zero(job) and not all_leave:
+    all_nodes_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
+    if _is_max_restarts_zero(job) and not all_nodes_leave:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
     # A script that takes no steps and appends to data files would append the same data again. So it is restarted only
     # if the user asks for that, with another policy than `auto` or with a rule.
-    if spec.restart.policy == "auto" and rule is None and not all_leave and (reason := reason_not_to_repeat(job)):
+    is_left_to_zrun = spec.restart.policy == "auto" and rule is None
+    if is_left_to_zrun and not all_nodes_leave and (reason := reason_not_to_repeat(job)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
 
     if incident.fault is FaultClass.OUTAGE:
-        return _decide_for_outage(job, attempt, incident, verdict, rule, all_leave=all_leave)
+        return _decide_for_outage(job, attempt, incident, verdict, rule, all_nodes_leave=all_nodes_leave)
     return _decide_by_cause(job, attempt, incident, verdict, rule)
 
 
 def _decide_for_outage(
-    job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, rule: Match | None, *, all_leave: bool
+    job: Job, attempt: AttemptRecord, incident: Incident, verdict: Verdict, rule: Match | None, *, all_nodes_leave: bool
 ) -> Decision:
     """Retry for free while a server or the storage is unavailable, until `restart.outage_wait` is over."""
     if (outage_wait := decide_wait(job, attempt, incident)) is not None:
         if outage_wait.delay_s is None:  # there is to be no further try
             return Decision(restart=False, reason=outage_wait.reason)
         # If all nodes are shutting down, there is no time to wait for the outage's end.
-        delay_s = 0.0 if all_leave else outage_wait.delay_s
+        delay_s = 0.0 if all_nodes_leave else outage_wait.delay_s
         return Decision(
             restart=True, reason=outage_wait.reason, backoff_s=delay_s, is_exempt_from_limits=True, is_outage_retry=True
         )
