@@ -4,7 +4,8 @@ A *regular* save is one on Megatron's own schedule, and an *extra* save is one t
 written to a hidden folder, and renamed into `--save` once it is complete.
 
 After each step, megatron.py calls `after_step` in the place of Megatron's `checkpoint_and_decide_exit`. That tells
-`SaveRequests`, which decides whether an extra save is needed, and calls back the methods from `save` on.
+`SaveRequests`, which calls `save` for the regular save. If an extra one is needed, `place`, `write` and `make_newest`
+follow.
 """
 
 import sys
@@ -42,9 +43,10 @@ class MegatronSaves(StagedSaves):
         self._training = training
         """Megatron's module with the training loop."""
         self._args = training.get_args()
-        # Take this function from Megatron's module for background saves, which is found through another of its names.
+        # `is_empty_async_queue` is defined in the same module as `maybe_finalize_async_save`, so look it up there.
         self._is_idle = sys.modules[training.maybe_finalize_async_save.__module__].is_empty_async_queue
-        # Reinforcement learning can be saved only between two rollouts.
+        # zrun asks for no saves without a `--save` folder, in a run that only evaluates, or in reinforcement learning,
+        # which can be saved only between two rollouts.
         self.enabled = bool(self._args.save and not (self._args.skip_train or vars(self._args).get("perform_rl_step")))
         self.requests = SaveRequests(self, self._args.iteration, self._args.train_iters)
         self._saved_step = 0
@@ -69,6 +71,7 @@ class MegatronSaves(StagedSaves):
 
     def saved(self, arguments: dict[str, Any]) -> None:
         """Note a call of `save_checkpoint_and_time`."""
+        # A non-persistent checkpoint is temporary. It postpones zrun's next timed save, but is not enough for a stop.
         if arguments.get("non_persistent_ckpt"):
             self.requests.saved_otherwise()
         else:
@@ -110,7 +113,7 @@ class MegatronSaves(StagedSaves):
         can_redirect = is_on("megatron-checkpoints") and not is_remote(self._args.save)
         return Path(_folder_of(self._args.save, step)) if can_redirect else None
 
-    def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - it is among the arguments
+    def write(self, step: int, path: Path) -> None:  # noqa: ARG002 - `_arguments` has the step too
         """Write an extra save to `path`, which is inside the hidden folder, and wait until it is complete."""
         self.wait()  # a regular save that is still being written must finish before the paths are redirected
         _redirected[str(self._args.save)] = str(path.parent)

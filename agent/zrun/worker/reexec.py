@@ -41,7 +41,8 @@ def install(patches: Patches, rank: RankContext) -> None:
         command = wrap_command(path, argv, python)
         if command is not None:
             return command, add_zrun_to_path(variables, home)
-        if os.access(path, os.X_OK):  # os.execvp tries each directory in PATH
+        # os.execvp tries each directory in PATH, so warn only for the try that will succeed.
+        if os.access(path, os.X_OK):
             rank.raise_flag(Flag.UNWATCHED)
             rank.warn(f"{os.fsdecode(path)} replaces this process: its steps, collectives and hangs are not monitored")
         return None
@@ -128,7 +129,7 @@ def _first_of_program(words: Sequence[str], index: int) -> int | None:
     The search starts at `index`, and skips options such as `-u` and `-X dev`. It gives up at `-c`, which has no script,
     and at `-E` and `-I`, which ignore the PYTHONPATH that may provide zrun.
     """
-    while index < len(words) and words[index] != "-":
+    while index < len(words) and words[index] != "-":  # with `-`, the program comes from stdin
         word = words[index]
         if not word.startswith("-"):
             return index
@@ -137,7 +138,7 @@ def _first_of_program(words: Sequence[str], index: int) -> int | None:
         elif (match := _SPECIAL_OPTION.match(word)) is None:
             index += 1
         elif match["option"] in "WX":
-            index += 1 if match["value"] else 2
+            index += 1 if match["value"] else 2  # `-Xdev` is one word, and `-X dev` is two
         else:
             return index if word == "-m" else None
     return None

@@ -38,7 +38,7 @@ def read_logs(
 
     attempts = _choose_attempts(target.folder, attempt)
     only_attempt = _number(attempt)
-    if not follow:
+    if not follow:  # when following, a rank's log may still appear
         _check_ranks(target.folder, attempts, wanted)
     # The follower starts at the logs' current end. With `newer`, it also picks up attempts that begin later.
     follower = Follower(target.folder, wanted, attempts, newer=only_attempt is None) if follow else None
@@ -61,13 +61,14 @@ def _first_error(
     if lines := merge.first_error(folder, attempts, failed_ranks, wanted):
         return lines
 
+    # A rank that was killed or has hung may have logged no error, but its incident names the cause.
     if faults:
         failed_attempt, fault = faults[0]
         if fault["headline"]:
             cause = "".join(filter(str.isprintable, fault["headline"]))
             stdio.say(f"zrun: no matching error was logged; attempt {failed_attempt} ended because of {cause}")
             return []
-    if not follow:
+    if not follow:  # when following, an error may still come
         _report_no_error(folder, attempts)
     return []
 
@@ -139,7 +140,7 @@ def is_over(target: Target, attempt: int | None = None) -> bool:
     try:
         status = target.status()
     except UnreachableError:
-        return False
+        return False  # the coordinator may only be restarting
     ended = attempt is not None and any(
         entry["attempt"] > attempt or (entry["attempt"] == attempt and entry["ended_at_s"] is not None)
         for entry in status["attempts"]

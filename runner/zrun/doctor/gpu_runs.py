@@ -57,7 +57,8 @@ class GpuRuns:
         self._folder = folder
         self._node_check = scripts / "node_check.py"
         self._overrides = overrides
-        self._script = str(shutil.copy(scripts / "gpu_check.py", folder))  # its neighbours would shadow other modules
+        # Run a copy. Python puts a script's folder on sys.path, where the files in `scripts` would shadow modules.
+        self._script = str(shutil.copy(scripts / "gpu_check.py", folder))
 
         self._job_file = folder / "job.yaml"
         fields = {
@@ -163,7 +164,7 @@ def _wait(processes: Sequence["subprocess.Popen[bytes]"]) -> int | None:
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:
         codes = [process.poll() for process in processes]
-        if any(codes) or None not in codes:
+        if any(codes) or None not in codes:  # one has failed, or all have ended
             return next((index for index, code in enumerate(codes) if code), None)
         time.sleep(0.1)
     raise TimeoutError

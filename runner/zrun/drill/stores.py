@@ -48,6 +48,7 @@ class OriginalStores:
                 store = folder / f"{copies.TEMPORARY}-{secrets.token_hex(8)}"
                 # Record it first, so that it is cleaned up even after a kill.
                 self._journal.add(store=store)
+                # The store will change the folder's modification time, so note the original one.
                 self._journal.folder_times.setdefault(folder, folder.stat().st_mtime_ns)
                 with suppress(OSError):
                     store.mkdir(mode=0o700)
@@ -59,6 +60,7 @@ class OriginalStores:
         """Copy a file to `place`. Raises OSError if all copies together would exceed the limit."""
         size = path.lstat().st_size
         if self._copied_bytes + size > copies.MOST_BYTES:
+            # The message mentions the earlier copies only if the file would have fitted by itself.
             earlier = f", after {format_size(self._copied_bytes)} of other files" if size <= copies.MOST_BYTES else ""
             limit = format_size(copies.MOST_BYTES)
             raise OSError(errno.EFBIG, f"too large to copy: {format_size(size)}{earlier}; the limit is {limit} in all")

@@ -32,8 +32,8 @@ def digest_tensors(path: Path) -> dict[str, str] | None:
             if magic.startswith(b"PK"):  # a zip archive
                 with zipfile.ZipFile(file) as archive:
                     # A .distcp file is a series of archives, of which only the last would be read.
-                    is_whole = any(entry.header_offset == 0 for entry in archive.infolist())
-                    return dict(_digest_archive(archive)) if is_whole else None
+                    is_single_archive = any(entry.header_offset == 0 for entry in archive.infolist())
+                    return dict(_digest_archive(archive)) if is_single_archive else None
     except Exception:  # malformed input can raise nearly anything
         return None
     return None

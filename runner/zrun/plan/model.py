@@ -84,7 +84,7 @@ def even_units(params: int, layers: int, outside: int) -> list[int]:
 class Wrap:
     """Unit sizes in order: `units` as written, and `groups` with each parenthesized list merged into one.
 
-    For example, `2x(3,4)` has the units (3, 4, 3, 4) and the groups (7, 7).
+    For example, `2x(3,4)` has the units (3, 4, 3, 4) and the groups (7, 7). The plan compares the two ways to wrap.
     """
 
     units: tuple[int, ...]
@@ -111,6 +111,7 @@ def parse_wrap(text: str) -> Wrap:
         position = match.end()
 
     wrap, end = _parse_sequence(text, tokens, 0, depth=0)
+    # Tokens are left over, as in `3M)`, or there are no units, as in `0x3M`.
     if end != len(tokens) or not wrap.units:
         raise _syntax_error(text)
     return wrap

@@ -46,7 +46,7 @@ def options_for_agents(request: RenderRequest, flags: Flags, hints: list[str]) -
 def _container_flags(request: RenderRequest, flags: Flags, hints: list[str]) -> Flags:
     """Return the user's container options, with the job's image and directories as defaults."""
     container = {name: value for name, value in flags.items() if name.startswith(CONTAINER_OPTIONS)}
-    if request.spec.image and "--agent-wrapper" not in flags:
+    if request.spec.image and "--agent-wrapper" not in flags:  # a wrapper starts its own container
         container.setdefault("--container-image", _enroot_name(request.spec.image))
     if "--container-image" in container:
         mounts = container.setdefault("--container-mounts", ",".join(f"{path}:{path}" for path in _folders(request)))
@@ -71,7 +71,6 @@ def _enroot_name(image: str) -> str:
 
 def _folders(request: RenderRequest) -> list[Path]:
     """Return the outermost of the directories that a container needs: the job file's, the script's and the runs'."""
-    # `request.forwarded_options` has the words that are passed on to `zrun launch`.
     runs = (Path(value) for option, value in pairwise(request.forwarded_options) if option == "--run-dir")
     needed = {request.file.parent, Path(request.spec.workdir), *runs}
     needed = {path for path in needed if path.is_absolute() and path.name}  # `/` has no name, and is never mounted
@@ -85,7 +84,7 @@ def wants_no_kill(spec: JobSpec, flags: Flags, hints: list[str]) -> bool:
     was the first, the agents must then requeue the job with scontrol (launch/supervisor/batch_host.py).
 
     A container may lack scontrol. So a job in containers that needs every one of its several nodes does without the
-    option, and Slurm requeues it.
+    option, unless the user has given it, and Slurm requeues the job.
     """
     in_container = spec.image or any(name.startswith((*CONTAINER_OPTIONS, "--agent-wrapper")) for name in flags)
     allocated = spec.nodes_max + spec.placement.spares

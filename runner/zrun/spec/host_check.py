@@ -3,8 +3,8 @@
 `check_machine` reports each problem at its place in `root`, the parsed job file. `caller` is the environment of the
 user's shell. The file also chooses the interpreter for a job that names none, in `with_active_python`.
 
-Both ask an interpreter for its versions. In the answer, torch is `none` if it is not installed, and `unknown` if its
-version could not be read, which is not held against it.
+Both functions ask an interpreter for its versions. In the answer, torch is `none` if it is not installed. It is
+`unknown` if its version could not be read, and the interpreter is then accepted.
 """
 
 import importlib.util
@@ -130,7 +130,7 @@ def _find_unexpanded(place: str) -> str:
 
 
 def _why_missing(exists: Callable[[], bool], otherwise: str) -> str:
-    """Return why a path is missing or inaccessible, or an empty string if it exists."""
+    """Return "" if a path exists, and else the text `otherwise`, with the error if the path is inaccessible."""
     try:
         return "" if exists() else otherwise
     except OSError as error:
@@ -162,13 +162,14 @@ def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems
         return  # starting a probe would only delay the launch
     answer = _probe_python(python, spec.workdir, {**caller, **spec.env})
     if isinstance(answer, str):
-        if spec.python is not None:  # our own interpreter evidently runs
+        # Only an interpreter that the job names is reported. The default is zrun's own, which evidently runs.
+        if spec.python is not None:
             problems.add(span, f"python: {python} failed to run: {answer}", expected="a working Python interpreter")
         return
 
     version, torch = answer
-    # The setup commands may still install or upgrade torch. And if the job names no Python, the probe has run on zrun's
-    # own interpreter, which need not be the one that trains.
+    # Do not judge torch if the setup commands may still install or upgrade it. Nor does a missing torch count if the
+    # job names no Python: the probe has then run on zrun's own interpreter, which need not be the one that trains.
     if spec.setup or (torch == "none" and spec.python is None):
         torch = "unknown"
     if problem := _describe_problem(version, torch):

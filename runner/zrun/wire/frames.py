@@ -6,7 +6,7 @@ second. Its frame is:
 
     0xc1 | length of the stable part (4 bytes) | stable part | beat
 
-If all before the beat is as in the previous report, the coordinator need not decode it again.
+If the stable part is the same as in the previous report, the coordinator need not decode it again.
 """
 
 from typing import Final

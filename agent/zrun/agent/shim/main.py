@@ -93,10 +93,10 @@ class Shim:
         self._selector = selectors.DefaultSelector()
         self._process_tree: ProcessTree | None = None
         self._watch = ChildWatch(self._selector, self._send_after_output, self._reaped)
-        link = ConsoleLink.connect(env.get(env.CONSOLE))
-        self._output = OutputRelay(link)
-        # The link has the standard streams of the user's console, if the job has one.
-        self._ranks_stdin = link.streams[0] if link.streams else subprocess.DEVNULL
+        console = ConsoleLink.connect(env.get(env.CONSOLE))
+        self._output = OutputRelay(console)
+        # `streams` are the standard streams of the user's console, if the job has one.
+        self._ranks_stdin = console.streams[0] if console.streams else subprocess.DEVNULL
         self._standbys: Standbys | None = None
         self._spawned: dict[int, Spawned] = {}
         self._storage = StorageThread()
@@ -158,7 +158,7 @@ class Shim:
 
     def _poll(self, *, quick: bool = False) -> None:
         """Run one turn of the main loop. With `quick`, wait only briefly for something to happen."""
-        quick = quick or self._agent.is_renewing
+        quick = quick or self._agent.is_renewing  # the shim is renewing the lease for a stalled agent
         ready = self._selector.select(QUICK_S if quick or self._watch.needs_polling else POLL_S)
         self._watch.woken_unix = time.time()  # the exits that this turn finds are reported with this time
         for key, _ in ready:
@@ -170,13 +170,13 @@ class Shim:
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
 
-        # `poll_processes` reports the processes that have started or exited, through `_send_after_output`.
+        # This reports starts and exits through `_send_after_output`.
         self._watch.poll_processes([key.fd for key, _ in ready])
         # A rank that got SIGKILL first frees its memory, which is slow. Report it without waiting for the exit.
         self._watch.report_killed()
         self._clock.tick(time.monotonic())
         self._check_agent()
-        if not self._agent.is_backlogged():
+        if not self._agent.is_backlogged():  # keepalives must not fill the socket of an agent that is not reading
             self._agent.send_keepalive()
         self._scan()
         if why := self._output.take_loss():
@@ -190,7 +190,7 @@ class Shim:
 
         why = f"the agent was unresponsive for {exceeded_s:g} s"
         if self._agent.outlives_ranks and self._process_tree is not None:
-            # Stay to keep the ranks' snapshots, in case the agent recovers.
+            # The agent has asked the shim to outlive the ranks. That keeps their snapshots, in case the agent recovers.
             self._agent.await_acknowledgement()
             self._report_kill(why, exceeded_s)
             self._kill_all()

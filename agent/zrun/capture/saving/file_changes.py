@@ -1,6 +1,9 @@
 """Records which files the loop writes and deletes, because a resume takes the variables back but not the files.
 
-The records go into the *ledger*, which later attempts read. This module must not import torch.
+Say that zrun's latest *state*, a snapshot or a checkpoint, is of step 100, and the loop rewrites `best.json` at step
+120. After a resume, that file is newer than the variables.
+
+The records go into the *ledger*, a log that later attempts read. This module must not import torch.
 """
 
 from pathlib import Path
@@ -14,10 +17,10 @@ CHANGED: Final = "loop-file"
 """A ledger event: the loop has changed the file `path` when `at` steps were complete.
 
 `after` is the step of the latest state before the change, and `existed` tells whether the file was there before.
-Releases up to 0.4.0 have also entered logs, whose `at` is None.
+Releases up to 0.4.0 have also recorded log files, whose `at` is None.
 """
 _MAX_FILES: Final = 256
-"""How many files are recorded between two states, besides checkpoints."""
+"""After this many files between two states, only checkpoints are recorded. A resume is unaware of the other changes."""
 
 
 class ChangeRecorder:
@@ -47,7 +50,7 @@ class ChangeRecorder:
         if self._training_id is None or path in self._recorded:
             return
         has_room = is_checkpoint or len(self._recorded) < _MAX_FILES
-        if has_room and is_the_scripts(str(path)):
+        if has_room and is_the_scripts(str(path)):  # not a file of zrun, of a cache or of the system
             self._recorded.add(path)
             steps = {"after": self._state_step, "at": self._training.step}
             self._tracker.ledger.append(

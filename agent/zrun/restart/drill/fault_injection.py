@@ -69,7 +69,7 @@ class FaultInjector:
         self._lasting_outages = [
             fault
             for fault in own_faults
-            # `fired_in_attempt` returns the attempt in which the fault has fired, or 0.
+            # A fault that has never fired gives 0, which must not match in attempt 1.
             if fault.kind == _OUTAGE and 0 < drill.fired_in_attempt(fault.number) == rank.attempt - 1
         ]
         """The storage outages that fired in the previous attempt. They fire again, as a real outage would last."""
@@ -80,6 +80,7 @@ class FaultInjector:
         self._last_slow_step = 0
         self._slow_s = 0.0
         self._fault_of_save: InjectedFault | None = None
+        """The full disk that the save under way is to meet when it writes."""
 
     def before_update(self, offset: int) -> None:
         """Inject a fault that is due. With several optimizers, only the first call of a step counts.
@@ -109,7 +110,7 @@ class FaultInjector:
     def before_read(self, step: int, batch: BatchId) -> None:
         """Raise ValueError for a poisoned batch, in every attempt."""
         for fault in self._poisons:
-            if batch.ordinal == fault.step:
+            if batch.ordinal == fault.step:  # for this kind of fault, `step` is the number of a batch
                 self._claim(fault, step, batch=str(batch))
                 raise ValueError(f"injected fault: batch {batch} cannot be read")
 

@@ -146,8 +146,8 @@ def _preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any
     """
     data = original(*args, **kwargs)
     # Blocking no signals only returns the present mask.
-    is_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    if getattr(_starting, "set_up", None) is None and not is_blocked:
+    is_blocked_by_script = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    if getattr(_starting, "set_up", None) is None and not is_blocked_by_script:
         data["zrun_unblock"] = _PickledCode(_UNBLOCK)
     return data
 

@@ -15,6 +15,7 @@ _NOT_AVERAGING: Final = ("post_localSGD", "debugging")
 _POWER_SGD: Final = "torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook.PowerSGDState"
 _COUNTERS: Final = ("iter", "total_numel_before_compression", "total_numel_after_compression", "next_stats_report")
 _MEMORIES: Final = ("p_memory_dict", "q_memory_dict")
+"""PowerSGD's low-rank factors of each gradient bucket, from which its next step starts."""
 
 
 def averages_gradients(ddp: DistributedDataParallel) -> bool:

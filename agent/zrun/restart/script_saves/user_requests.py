@@ -1,6 +1,7 @@
 """Tells the user's requests to save from the supervisor's, because only the user's saves are kept for good.
 
-Both reach a rank in the same way. So the supervisor marks its own request with a file in the run directory.
+The user asks with `zrun save`, and the supervisor shortly before Slurm's time limit. Both requests reach a rank in the
+same way, so the supervisor marks its own with a file in the run directory.
 """
 
 import time
@@ -37,11 +38,12 @@ class UserRequests:
     def close(self) -> bool:
         """Close the user's open request, if any, and return whether this step's save answers it.
 
-        A request from an earlier step still counts, unless the present save is for a stop.
+        Say that the user asked for step 100, and the next save is of step 105. That answers the request, unless it is
+        made for a stop.
         """
         is_of_this_step = self._latest_step == training_of(self._rank).step
-        request = self._rank.stop_request()
-        is_for_stop = request is not None and request.kind is StopKind.STOP
+        stop_request = self._rank.stop_request()
+        is_for_stop = stop_request is not None and stop_request.kind is StopKind.STOP
         was_open = self._is_open
         self._is_open = False
         return was_open and (is_of_this_step or not is_for_stop)

@@ -1,4 +1,4 @@
-"""Remembers the tracker runs that a rank has started, so that later attempts can continue them."""
+"""Remembers a rank's runs in experiment trackers such as W&B, so that later attempts can continue them."""
 
 import json
 import re
@@ -34,6 +34,7 @@ class RunIds:
     def __init__(self, tracker: str, rank: int) -> None:
         self._path = trackers_dir() / f"{tracker}-rank-{rank}.json"
         self._started: set[str] = set()
+        """The keys that this process has used. If it uses one again, it means a second run."""
 
     def previous(self, key: str) -> str | None:
         """Return the run of an earlier attempt that this process should continue.

@@ -80,6 +80,7 @@ class Effects:
             elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
                 # This call is a statement of its own, so it is made for its side effects.
                 names = chain_of(node.value.func)
+                # A call on the flag itself is skipped. A hook is counted above, when the loop reaches its Call node.
                 if names[:-1] != ["self", skipped] and not _registers_hook(node.value):
                     self._add_call(names or [""], method, owner)
             for target in targets_of(node):
@@ -129,10 +130,11 @@ class Effects:
         parsed = self._source.parse(callee) if is_user_function else None
         is_receiver_unsaved = receiver is not _UNKNOWN and receiver is not owner and not self.is_state(receiver)
 
+        # The call changes an object that a restart builds anew, as in `self.dataset.shuffle()`.
         if is_receiver_unsaved or _is_in_data_pipeline(names):
             self.changes_process_state = True
         elif parsed is not None and len(self._visited) < _MAX_FOLLOWED_FUNCTIONS:
-            if parsed.function not in self._visited:
+            if parsed.function not in self._visited:  # its effects count once, which also ends a recursion
                 self._visited.add(parsed.function)
                 self.add(parsed.body, parsed, receiver)
         elif _CHANGES_STATE.fullmatch(name) or (receiver is not owner and is_stateful(receiver)):

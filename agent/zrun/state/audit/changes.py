@@ -56,7 +56,7 @@ class Changes:
         scan = Scan(self._train_state, captured=values is not None)
         self.cost = scan.fingerprint_count
 
-        # Except at a save, FSDP2 may expose its parameters in the compute dtype.
+        # Compare dtypes only at a save. At other times, FSDP2 may expose its parameters in the compute dtype.
         reshaped = self._reshaped_paths(scan, compare_dtypes=values is not None)
         risks = []
         if reshaped and not self._has_reported_structure:
@@ -105,13 +105,15 @@ class Changes:
             before = self._initial[path].fingerprint if path in self._initial else None
             if before == entry.fingerprint or self._exemptions.covers(path, entry.owner):
                 continue
+
             # An int is its own fingerprint. A dataset's epoch number needs no saving, because set_epoch() runs again.
             is_in_dataset = entry.ownership.component == "dataset"
             if is_in_dataset and type(entry.fingerprint) is int and entry.fingerprint in epochs:
                 continue
-            # A scratch attribute is always overwritten before it is read.
+            # A scratch attribute is always overwritten before it is read, so a resume does not need its value.
             if is_scratch(entry.owner, entry.attribute, tensor=entry.holds_tensor):
                 continue
+
             # Library layers set and clear derived attributes on their own.
             is_library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
             was_set_or_cleared = before is None or entry.fingerprint is None

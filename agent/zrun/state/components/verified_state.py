@@ -64,15 +64,16 @@ def capture(
     except Exception as error:  # from a state_dict() of the script; the other ranks are waiting
         problem = f"{type(error).__name__}: {message_of(error)}"
 
-    used = devices.accelerators(shard.local for shard in shards)
-    devices.synchronize(used)
+    accelerators = devices.accelerators(shard.local for shard in shards)
+    devices.synchronize(accelerators)
     # Check for an abort only after the wait, because an abort also ends that wait, with collectives unfinished.
-    if used:
-        failure = "a communicator was aborted" if aborted() else devices.communicator_failure(used)
+    if accelerators:
+        failure = "a communicator was aborted" if aborted() else devices.communicator_failure(accelerators)
         if failure:
             problem = f"{failure}, so the state on the device may be incomplete"
 
     parameters = train_state.parameters()
+    # This exchange also raises on every rank if any rank has a `problem`.
     comparison = replicas.compare(shards, parameters, problem)
     frozen = frozenset(name for name, parameter in parameters.items() if not parameter.requires_grad)
     return CapturedState(shards, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)

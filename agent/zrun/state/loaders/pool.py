@@ -27,7 +27,7 @@ from zrun.state.marks.stream_state import TakenState
 from zrun.watch.rank.context import current_rank
 
 _LOOK_BACK: Final = 8
-"""The states before this many of the last batches that the rank has received are kept."""
+"""How many batches back a mark can be made. With 20 batches received, the mark for batch 12 is still known."""
 _BEFORE_FIRST_BATCH: Final = -1
 
 clock = itertools.count()
@@ -49,7 +49,7 @@ class Followed:
     is_seeded_per_batch: bool = False
     """Each batch is seeded by its indices, so it does not matter which worker loads it."""
     next_pass: NextPass = field(default_factory=NextPass)
-    """What a resume asks of the next pass. Its `plan` has a position, and the mark that belongs to it."""
+    """What a resume asks of the next pass. Its `plan` has the batch at which to continue, and the mark for that."""
     busy_s: list[float] = field(default_factory=list)
     """How long each worker has worked on the pass that has reported last."""
     changed_counters: set[str] = field(default_factory=set)
@@ -57,7 +57,10 @@ class Followed:
 
 
 class PoolPass:
-    """The recent states of each worker, by the position in the pass after which it had them."""
+    """One pass, with each worker's states after each of its last `depth` batches.
+
+    A batch's *position* counts from the start of the epoch. Its *number* is torch's, which starts at 0 after a resume.
+    """
 
     def __init__(self, pool: "Pool", origin: PoolMark | None, depth: int) -> None:
         self.pool = pool
@@ -85,6 +88,7 @@ class PoolPass:
         The rank must have received all earlier batches, because the workers' states come with them.
         """
         self.pool.collect()
+        # No worker has reported on the batches that a resume has left out.
         if self.pool.failed or position < self.skipped_batch_count:
             return None
         states = []
@@ -93,7 +97,7 @@ class PoolPass:
             # The worker's states before that batch have already dropped out of its history.
             if history and not earlier:
                 return None
-            states.append(earlier[-1] if earlier else None)
+            states.append(earlier[-1] if earlier else None)  # None for a worker that has not reported yet
         return self.pool.mark(states)
 
 
@@ -118,7 +122,8 @@ class Pool:
         self._task_info_of_pass: object = None
         """torch's `_task_info`, a dict that it creates for each pass. Another object there shows a new pass."""
 
-        # A stream cannot skip by index. Its workers report their copy's state_dict(), which new workers can load.
+        # A *stream*, or IterableDataset, cannot skip by index. Each worker reports the state_dict() of its copy, which
+        # a new worker can load. These stream states are kept apart from the generators' states.
         self.is_stream = isinstance(loader.dataset, IterableDataset)
         self.stream_states: dict[int, TakenState] = {}
         """The answers to `request_stream_states`, by the number of the batch that each has come with."""
@@ -243,7 +248,7 @@ class Pool:
         self.collect()
         if self.failed or self.current_pass is None:
             return None
-        if self._restored_mark is not None:
+        if self._restored_mark is not None:  # `_reported_states` are still those from before the restore
             return self._restored_mark
         pending: list[list[Any]] = [[] for _ in range(self.size)]
         for number, request in self._unanswered.items():
@@ -276,7 +281,8 @@ class Pool:
         self._restored_mark = mark
 
     def _send_states(self, iterator: Any, mark: PoolMark) -> None:
-        drawn = frozenset(self.loader_record.used_generator_names)
+        used_generator_names = frozenset(self.loader_record.used_generator_names)
+        # Until this pool has made a request of its own, its marks pass on the saved probe.
         self._probe = self._probe or mark.probe
         for queue, states, pending in zip(iterator._index_queues, mark.states, mark.pending, strict=True):
-            queue.put(Restore(states or {}, drawn, mark.probe, pending))
+            queue.put(Restore(states or {}, used_generator_names, mark.probe, pending))

@@ -64,8 +64,9 @@ class MemoryCadence:
 
     `every` is "auto", a number of steps ("50") or of seconds ("30.0s"). The attempt starts after the step `resumed`.
 
-    The caller asks `due` after each step. If so, the ranks exchange their Measurements and ask `allows`. They then call
-    `schedule_after_snapshot`, or `schedule_retry` if something else prevents the snapshot. Each of these three may move `next_try_step`.
+    The caller asks `due` after each step. If so, the ranks make a *try*: they exchange their Measurements, and ask
+    `allows`. A refusal schedules the next try by itself. Otherwise the caller calls `schedule_after_snapshot`, or
+    `schedule_retry` if something else has prevented the snapshot.
 
     Under "auto":
 
@@ -88,7 +89,7 @@ class MemoryCadence:
         self._retry_steps = 1
         """By how many steps the next postponement puts a snapshot off."""
         self._failures = 0
-        """How many snapshots in a row have come without a cost for their predecessor."""
+        """How many snapshots in a row have found that the previous one had failed, or that there was none."""
 
         self._began_s: float | None = None
         """The training time of the first try after a step."""
@@ -125,7 +126,7 @@ class MemoryCadence:
             return False
 
         if self._every != "auto":
-            return True
+            return True  # the user has chosen the interval, whatever it costs
         if self._awaits_slot(step, measured, occasion):
             self.schedule_retry(step, measured)
             return False
@@ -139,8 +140,8 @@ class MemoryCadence:
         """Note when the training began, and what its first snapshot cost. `allows` does this too."""
         if self._began_s is None and step > self._resumed:
             self._began_s = measured.trained_s
-        # Two kinds of snapshot are unusually slow, and so are *free*: the first, and one into a slot that is still
-        # being pinned. Once the cost of one is known, the account is told not to charge it.
+        # Two kinds of snapshot are unusually slow: the first, and one into a slot that is still being pinned. Paying
+        # off 2 s would hold up all snapshots for minutes, so these are *free*: the account does not charge them.
         if self._account.awaits_free_cost and measured.cost_s is not None:
             self._account.end_free_snapshot(measured)
             self._follows_costly_first = measured.cost_s > _COSTLY_S and measured.node_bytes > _COSTLY_BYTES
@@ -163,7 +164,8 @@ class MemoryCadence:
             # Such an occasion may overdraw the account by its value.
             return self._account.time_until(-occasion.value, measured)
 
-        # Each training has its own account. A script with many short ones must not spend an opening balance on each.
+        # Each training has its own account. A script with many short ones, such as folds, must not spend an opening
+        # balance on each. `earlier_s` is what the snapshots of its earlier trainings have cost.
         if measured.earlier_s >= OPENING_S and measured.trained_s < _LATER_WAIT_S:
             return _LATER_WAIT_S - measured.trained_s
         if self._follows_costly_first:
@@ -190,6 +192,7 @@ class MemoryCadence:
         self._taken_s = measured.trained_s
 
         self._has_taken_second = self._account.knows_first_cost  # if that cost is known, this one is not the first
+        # A checkpoint could not wait for the pinning, so this snapshot is free. `observe` will learn its cost.
         if self._has_taken_second and measured.slot is SlotState.PINNING:
             self._account.begin_free_snapshot(measured)
 
@@ -237,6 +240,7 @@ class MemoryCadence:
         Say that snapshots are 60 s apart, and a checkpoint is due in 20 s. It would then take another snapshot, without
         waiting for this one's mirror, and could overwrite the only one that has a mirror. So it should be written now.
         """
+        # One node has no mirrors, a fixed interval takes no snapshot for a checkpoint, and an older one is of no use.
         if self._nodes == 1 or self._every != "auto" or step != self._taken_step:
             return 0.0
         return self._gap_s

@@ -77,15 +77,15 @@ class LambdaSchedule(Schedule):
         # In the module's example, `counts` covers 200 to 400 and a margin. `distance` leads from its start to 210.
         counts = counts_to_search(old_point, target, end)
         distance = find_point(rate_at, saved_rates[group], counts, target)
-        if distance is None:
+        if distance is None:  # no point has the saved rate, so the rate will jump
             scheduler.last_epoch = target
             self.lead = None
             return False
 
         point = counts.start + distance
-        # The lead normally shrinks, so that the schedule ends together with the training. It must not if the script's
-        # schedule ignores the training's length, which shows in the old point still having the saved rate. A rising
-        # rate does not show that, because most warm-ups have a fixed length anyway.
+        # The lead normally shrinks, so that the schedule ends together with the training. But a schedule such as
+        # 1 / sqrt(step) ignores the training's length: it still has the saved rate at the old point, 400. That test
+        # counts only if the rate is not rising, because most warm-ups have a fixed length in any schedule.
         ignores_length = math.isclose(point, old_point) and rate_at(point + 1) <= rate_at(point)
         has_no_room_to_shrink = end is not None and max(point, target) >= end
         if ignores_length or has_no_room_to_shrink:

@@ -34,7 +34,8 @@ def find_stage(train_state: TrainState, data_rank: int, consensus: Consensus) ->
     ]
     torch_stages = {stage.stage_index for stage in pipeline_stages()}
     signature = sha([sorted(shapes), sorted(torch_stages)])[:16]
-    # An axis has the ranks over which DDP, FSDP or a DTensor spreads this rank's parameters. Its lowest stands for all.
+    # An axis has the ranks over which DDP, FSDP or a DTensor spreads this rank's parameters. Naming its lowest rank is
+    # enough: if ranks 2, 3 and 4 all name rank 2 as a peer, they end up in one stage.
     peers = sorted({min(axis) for axis in state_axes(models)})
 
     stages = number_stages(consensus.gather([data_rank, signature, peers]))
@@ -44,8 +45,8 @@ def find_stage(train_state: TrainState, data_rank: int, consensus: Consensus) ->
 def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
     """Number the stages, given each rank's data-parallel rank, model signature and peers.
 
-    Two ranks are in one stage if they are peers, which shard or replicate the same tensors, or if they have the same
-    position and signature in their replicas.
+    A *replica* is the ranks that have the same data-parallel rank. Two ranks are in one stage if they are peers, which
+    shard or replicate the same tensors, or if they have the same position and signature in their replicas.
 
     For example, four ranks with the data-parallel ranks 0, 0, 1, 1 and no peers get the stages 0, 1, 0, 1, if the two
     replicas are alike.
@@ -62,11 +63,11 @@ def number_stages(ranks: Sequence[tuple[int, str, Sequence[int]]]) -> list[int]:
         low, high = sorted((root(rank), root(other)))
         parent[high] = low
 
-    ranks_seen: Counter[int] = Counter()
+    ranks_seen_by_replica: Counter[int] = Counter()
     lowest_alike: dict[tuple[int, str], int] = {}
     for rank, (replica, signature, peers) in enumerate(ranks):
-        position = ranks_seen[replica]
-        ranks_seen[replica] += 1
+        position = ranks_seen_by_replica[replica]
+        ranks_seen_by_replica[replica] += 1
         if (position, signature) in lowest_alike:
             join(rank, lowest_alike[position, signature])
         else:
@@ -91,13 +92,15 @@ def isolate_shape_inference() -> None:
 
 
 def _without_effects(patches: Patches, stage: Any, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    patches.remove()
+    """Run the shape inference, and then put back the random generators and the stage's buffers."""
+    patches.remove()  # only the first call needs this
     generators = rng.capture()
     before = {name: buffer.clone() for name, buffer in stage.submod.named_buffers() if not is_lazy(buffer)}
     output = original(*args, **kwargs)
     rng.apply(generators)
     for name, buffer in stage.submod.named_buffers():
-        # A stride of 0 marks an expanded buffer, which cannot be written to.
+        # A buffer that the pass has created or resized keeps its new values. So does an expanded one, which has a
+        # stride of 0 and cannot be written to.
         if name in before and before[name].shape == buffer.shape and 0 not in buffer.stride():
             buffer.data.copy_(before[name])  # through `data`, because a backward pass may follow
     return output

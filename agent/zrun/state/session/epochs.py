@@ -81,7 +81,7 @@ class EpochLoop:
                 self._end_epoch_after_break(epoch, step_before_epoch)
                 raise
 
-            if self._batches is not None:
+            if self._batches is not None:  # `batches` would have taken them
                 raise UsageError(
                     f"epoch {numbers[epoch]} ended without a call of run.batches()",
                     "replace `for batch in loader` with `for batch in run.batches()`",
@@ -92,10 +92,10 @@ class EpochLoop:
             feeder.require_equal_steps(loop.step)
             feeder.end_epoch(epoch, loop.step)
 
-            last = epoch + 1 == len(numbers) or feeder.upcoming() is None
+            is_last_epoch = epoch + 1 == len(numbers) or feeder.upcoming() is None
             if loop.step > step_before_epoch:
-                loop.training.end_step(last=last)
-            elif last:
+                loop.training.end_step(last=is_last_epoch)
+            elif is_last_epoch:
                 # The last epoch had no step, and so has no safe point. Its body may still have changed the state.
                 loop.saver.save_again()
 
@@ -144,10 +144,11 @@ class EpochLoop:
         context.enter_phase(Phase.EVAL)
 
     def _leave(self, error: BaseException | None) -> None:
+        """End the iteration, and also do what the end of a `with` block would, if the script has none."""
         self._loop.leave()
         must_exit = self._must_exit_loop
         self._must_exit_loop = False
-        # GeneratorExit may mean a `break`, or an exception on this rank alone. So `exit_without_collectives` starts no collective.
+        # GeneratorExit may mean a `break`, or an exception on this rank alone. In that case a collective would hang.
         if must_exit and isinstance(error, GeneratorExit):
             self._loop.exit_without_collectives()
         elif must_exit:

@@ -45,21 +45,21 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
     """Collective. Return the snapshot `key` of a merged index, or on every rank the reason why it is incomplete.
 
     The ranks divide the old ranks among them. If 2 ranks restore a snapshot of 4, rank 0 reads the headers of old ranks
-    0 and 2, which are its `parts.own_parts`. From all headers, the ranks then build the manifest that a save would have had.
+    0 and 2. From all headers, the ranks then build the manifest that a save would have had.
     """
     if key not in index.world_sizes:
         return "no node holds it"
 
     parts = Parts(consensus, index.world_sizes[key])
     problem = None
-    own_parts: dict[int, RankSnapshot] = {}
+    read_parts: dict[int, RankSnapshot] = {}
     try:
-        own_parts = {rank: index.part(key, rank) for rank in parts.own_parts}
-        metadata_by_part = [[shard.metadata for shard in part.shards] for part in own_parts.values()]
-        digests = [dict(enumerate(shard.digest for shard in part.shards)) for part in own_parts.values()]
-        values = [part.header["values"] for part in own_parts.values()]
+        read_parts = {rank: index.part(key, rank) for rank in parts.own_parts}
+        metadata_by_part = [[shard.metadata for shard in part.shards] for part in read_parts.values()]
+        digests = [dict(enumerate(shard.digest for shard in part.shards)) for part in read_parts.values()]
+        values = [part.header["values"] for part in read_parts.values()]
         # Old rank 0's header gives the manifest's general fields, such as the strategy.
-        base_manifest = bare_manifest(key, own_parts[0].header, parts.count) if 0 in own_parts else None
+        base_manifest = bare_manifest(key, read_parts[0].header, parts.count) if 0 in read_parts else None
     except Exception as error:  # perhaps written by another zrun version; the other ranks are waiting
         problem = describe_error(error)
     # All ranks exchange their problems, and return that of the lowest rank that has one.
@@ -74,7 +74,7 @@ def gather_snapshot(consensus: Consensus, key: SnapshotKey, index: SnapshotIndex
         manifest_json = _complete_manifest(parts, base_manifest, picked, values)
     except CheckpointError as error:
         return str(error)
-    return GatheredSnapshot(key, Manifest.from_json(manifest_json, rank=consensus.rank), index, own_parts)
+    return GatheredSnapshot(key, Manifest.from_json(manifest_json, rank=consensus.rank), index, read_parts)
 
 
 def _picked_shards(shards: Sequence[ShardMetadata], plan: Comparison) -> list[ShardMetadata]:

@@ -4,7 +4,8 @@ Only outermost calls of `optimizer.step()` count, because ZeroRedundancyOptimize
 optimizers, the one that steps most often defines the step. An empty step before the first real one, which only creates
 the optimizer's state, does not count.
 
-While another source reports the steps, the hooks still show progress, and still know which optimizers train.
+A Session or a framework takes over as the *source* of the step number. The hooks then count no steps, but still show
+progress.
 """
 
 import contextlib
@@ -52,7 +53,7 @@ class _EmptyStepDetector:
 
         with contextlib.suppress(Exception):  # an unusual optimizer or tensor
             if is_capturing():
-                return False
+                return False  # reading a gradient would break the capture of the CUDA graph
             groups = optimizer.param_groups
             gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
             # Reading gradients waits for the device. So do it only if a checkpoint has yet to be loaded, or all
@@ -73,8 +74,8 @@ class OptimizerSteps:
         before_step      The update begins.
         after_step       Step 5 is counted, and `rank.announce_step` shows step 6 in the heartbeat.
 
-    From then until the next read, `rank.is_heartbeat_ahead` is true: the heartbeat is at step 6, but what the script prints, such
-    as its loss, still belongs to step 5.
+    From then until the next read, `rank.is_heartbeat_ahead` is true: the heartbeat is at step 6, but what the script
+    prints, such as its loss, still belongs to step 5.
 
     In a loop that reads no DataLoader, step 6 begins at once.
 
@@ -139,10 +140,12 @@ class OptimizerSteps:
             self._unwind(optimizer)  # if its last step raised, its end was never seen
         is_outermost = not self._running
         if is_outermost:
+            # An empty step is looked for only before the first counted step, and only if this class counts them.
             self._in_empty_step = not self._training.step and self._is_source and self._empty_steps.is_empty(optimizer)
             if not self._in_empty_step:
                 self._training.before_update(optimizer)
-            # A new round begins, but no batch read has begun its step.
+            # The optimizer repeats without a read in between, as in a second update on one batch. No read has begun
+            # the next step, so begin it here.
             if self._rank.is_heartbeat_ahead and optimizer in self._round:
                 self._begin_next_step()
         self._running.append(weakref.ref(optimizer))
@@ -242,7 +245,7 @@ class OptimizerSteps:
             self._rank.note(RankEventKind.SESSION, resumed_step=done, total_steps=None)
 
     def catch_up(self, done: int) -> None:
-        """Adopt the count of the ranks that have trained on while this one had no data."""
+        """Adopt the count of the ranks that have trained on while this one had no data, as with uneven inputs."""
         if done <= self._training.step:
             return
         self._training.skip_to(done)
@@ -308,7 +311,7 @@ def is_capturing() -> bool:
 
 
 def optimizer_steps_of(rank: RankContext) -> OptimizerSteps:
-    """Return the rank's source for optimizers."""
+    """Return the rank's one OptimizerSteps."""
     return rank.part(OptimizerSteps)
 
 
@@ -316,12 +319,12 @@ def install(patches: Patches, rank: RankContext) -> None:
     """Count the steps of all optimizers, also of existing ones."""
     steps = optimizer_steps_of(rank)
     count = steps.guard.wrap(steps.after_step)
-    progressed = Guard("progress reporting", rank.warn).wrap(rank.report_progress)
+    report_progress = Guard("progress reporting", rank.warn).wrap(rank.report_progress)
 
     def after_step(optimizer: Any) -> None:
         count(optimizer)
         if steps.guard.disabled:  # without progress, the watchdog would end a healthy job
-            progressed()
+            report_progress()
 
     patches.on_step(BEFORE_STEP, steps.guard.wrap(steps.before_step))
     patches.on_step(AFTER_STEP, after_step)

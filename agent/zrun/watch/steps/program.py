@@ -57,5 +57,6 @@ class ProgramSteps:
         return result
 
     def _begin_step(self, step: int) -> None:
+        """Begin `step`, unless it lies beyond the known end of the training."""
         if not self._total or step <= self._total:
             self._steps.on_step_begin(step)

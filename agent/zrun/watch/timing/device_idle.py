@@ -45,7 +45,7 @@ class IdleTimer:
     """Puts a timed event into the training stream before a read. The device reaches it once it runs out of work.
 
     If it has not by the end of the read, nothing was lost. Otherwise a second event follows, and the time between the
-    two is the loss. They are read at the end of the step, if they are complete, so the host never waits.
+    two is the idle time. The events are evaluated at the end of a step, if they are complete, so the host never waits.
 
     A read that is not timed counts as unknown. That is every read if `device`, the index of a CUDA device, is None.
     """
@@ -58,12 +58,13 @@ class IdleTimer:
         self._start_event: Any = None
         """The event before the current read, if that read is timed."""
         self._pending: list[tuple[Part, Any, Any, float]] = []
-        """The reads that `charge_completed_reads` has yet to charge: (part, start event, end event, seconds on the host)."""
+        """The reads that have yet to be charged: (part, start event, end event, seconds on the host)."""
         self._spare_events: list[Any] = []
         """CUDA events that can be used again."""
 
     def begin(self, part: Part) -> None:
         self._start_event = None
+        # The start of a loader's workers is rare and slow, so it is timed even without credit.
         worthwhile = self._credit_s > 0 or part is Part.WORKERS
         if worthwhile and len(self._pending) < _MAX_PENDING:
             self._start_event = self._on_device(self._record)
@@ -75,7 +76,7 @@ class IdleTimer:
             self._keeper.add(Part.UNKNOWN, host_s)
 
     def charge_completed_reads(self) -> None:
-        """Charge the reads whose events are complete."""
+        """Pass to the TimeKeeper the idle time of each read whose events are complete."""
         if self._pending:
             self._on_device(self._read_events)
 
@@ -110,9 +111,9 @@ class IdleTimer:
     def _read_events(self) -> None:
         """Charge the pending reads, oldest first, as far as the device has reached their end events."""
         while self._pending:
-            part, begun, ended, host_s = self._pending[0]
-            if not ended.query():
+            part, start_event, end_event, host_s = self._pending[0]
+            if not end_event.query():
                 return
             self._pending.pop(0)
-            self._keeper.add(part, min(host_s, begun.elapsed_time(ended) / 1e3))
-            self._spare_events += (begun, ended)
+            self._keeper.add(part, min(host_s, start_event.elapsed_time(end_event) / 1e3))
+            self._spare_events += (start_event, end_event)

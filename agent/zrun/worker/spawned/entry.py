@@ -18,7 +18,7 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
         may_save: Whether the worker may write checkpoints, which zrun must then follow.
 
     """
-    workers_path = sys.path[:]
+    original_path = sys.path[:]
     sys.path[:] = path
     try:
         import pickle
@@ -51,7 +51,7 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
             f"zrun: warning: this worker is not watched, and its saves are not protected ({error!r})", file=sys.stderr
         )
     finally:
-        sys.path[:] = workers_path
+        sys.path[:] = original_path
 
 
 if __name__ == "__zrun_worker__":

@@ -112,9 +112,9 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
                         targets[name] = await asyncio.to_thread(catalog.find, name)
                     current = await asyncio.to_thread(catalog.page, targets[name])
                 except ZrunError:
-                    if (name, "now") in last_sent:
+                    if (name, "now") in last_sent:  # the job was readable before
                         return  # the browser shows that its data is stale, and reconnects
-                    continue  # the request for the page reports the error
+                    continue  # the browser's separate request for the page reports the error
 
                 for kind in ("story", "now"):
                     data = json.dumps(current[kind], separators=(",", ":"))
@@ -143,6 +143,7 @@ class _JobQuery:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope)
         job, *parts = request.path_params["path"].split("/")
+        # The parts go into another request's path, so refuse any such as `..`.
         if not all(part.isalnum() for part in parts):
             raise NotFoundError(f"unknown route {request.url.path[:80]}")
         target = await asyncio.to_thread(self._catalog.find, job)

@@ -45,7 +45,7 @@ def profiles_router(cluster: Cluster) -> APIRouter:
 
         record.profiles[name] = Profile(name, body.rank, node, "asked")
         if len(record.profiles) > _KEPT:
-            del record.profiles[next(iter(record.profiles))]
+            del record.profiles[next(iter(record.profiles))]  # the oldest
         return _status(record.profiles[name])
 
     @router.get("/{job}/profile")
@@ -54,6 +54,7 @@ def profiles_router(cluster: Cluster) -> APIRouter:
         if name not in record.profiles:
             raise NotFoundError(f"the coordinator knows no profile {name} of {record.id}", "ask for a new one")
         profile = record.profiles[name]
+        # No reply can come, so report a failure instead of letting the caller wait.
         if profile.state in PENDING and (record.state.has_ended or profile.node not in cluster.agent_links):
             why = "the job has ended" if record.state.has_ended else f"{profile.node} is not connected"
             profile = msgspec.structs.replace(profile, state="failed", why=why)
@@ -72,10 +73,10 @@ def _node_of(cluster: Cluster, record: JobRecord, rank: int) -> str:
     current = record.state.latest_attempt
     is_running = current is not None and record.state.stage in TRAINING
     by_node = cluster.node_table.rows(record.id, current.number, current.nodes) if current and is_running else None
-    nodes = {row.rank: node for node, rows in (by_node or {}).items() for row in rows}
+    node_by_rank = {row.rank: node for node, rows in (by_node or {}).items() for row in rows}
 
-    if nodes and rank not in nodes:
-        raise ConflictError(f"{record.id} has no rank {rank}", f"its ranks are 0 to {max(nodes)}")
-    if nodes.get(rank) not in cluster.agent_links:
+    if node_by_rank and rank not in node_by_rank:
+        raise ConflictError(f"{record.id} has no rank {rank}", f"its ranks are 0 to {max(node_by_rank)}")
+    if node_by_rank.get(rank) not in cluster.agent_links:
         raise ConflictError(f"rank {rank} of {record.id} is not running", f"zrun status {record.id}")
-    return nodes[rank]
+    return node_by_rank[rank]

@@ -48,7 +48,7 @@ def json_bytes(value: Any) -> bytes:
 
 
 def create_exclusive(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """Create a new file durably, for tokens and claims. Raises FileExistsError or another OSError.
+    """Create a new file durably, such as an access token. Raises FileExistsError or another OSError.
 
     The file is linked into place once complete, so neither a full disk nor a kill leaves an empty one.
     """
@@ -61,7 +61,8 @@ def create_exclusive(path: Path, data: bytes, *, mode: int = 0o600) -> None:
         try:
             os.link(temporary, path)
         except FileExistsError:
-            # If NFS loses the reply to a link, its retry finds the name taken. A second link shows that it is ours.
+            # With one link, the name is another process's file. With two, our link was made: NFS has lost the reply,
+            # and its retry has found the name taken.
             if temporary.stat().st_nlink == 1:
                 raise
         except OSError as error:

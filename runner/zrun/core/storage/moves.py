@@ -1,7 +1,7 @@
 """Moves and deletes folders, also on a file system that cannot rename them, such as a mounted bucket.
 
-gcsfuse renames files, but in a flat bucket no folder with more of them than `--rename-dir-limit`, which is 0 by
-default. Mountpoint for S3 renames no folder, and in most buckets no file either.
+gcsfuse renames files. In a flat bucket, it refuses to rename a folder that has more files than `--rename-dir-limit`,
+which is 0 by default. Mountpoint for S3 renames no folder, and in most buckets no file either.
 """
 
 import errno

@@ -33,7 +33,7 @@ def limit_integers(value: Any) -> Any:
 def _limit_integer(number: int) -> float | str:
     try:
         return number if -(1 << 63) <= number < 1 << 64 else float(number)
-    except OverflowError:
+    except OverflowError:  # too large even for a float
         return str(number)
 
 

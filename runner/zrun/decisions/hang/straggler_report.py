@@ -17,7 +17,10 @@ PARTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Straggler:
-    """A slow rank, node or stage. `factor` is its slowdown, and `lost_time_share` the share of time spent waiting for it."""
+    """A slow rank, node or stage.
+
+    Over `steps` steps, it was `factor` times as slow as its peers, which waited for it `lost_time_share` of the time.
+    """
 
     ranks: tuple[int, ...]
     node: str
@@ -27,7 +30,7 @@ class Straggler:
     throttling_description: str = ""
     """Which GPUs of its node the driver has slowed down, and why."""
     slow_part: str = ""
-    """Where most of its extra time goes: data, rest or unknown. Empty if the ranks report no time account."""
+    """The key of PARTS where most of its extra time goes. Empty if the ranks do not break their time down."""
     extra_s: float = 0.0
     """How much longer than its peers it spends on that part in each step."""
     stages: tuple[int, ...] = ()
@@ -43,7 +46,8 @@ class Straggler:
     def text(self) -> str:
         who = f"{self.who} ({format_ranks(self.ranks)})" if self.stages else self.who
         peers = "the other stages" if self.stages else "its peers"
-        if self.slow_part == "data":  # the rank may be as fast as the others, and read for all of them
+        # Do not call it slow if it waits for data: it may be as fast as the others, and read for all of them.
+        if self.slow_part == "data":
             return (
                 f"{who} spends {self.extra_s * 1e3:.0f} ms more per step waiting for data than {peers}, over "
                 f"{self.steps} steps; they wait for it {self.lost_time_share:.0%} of the time"

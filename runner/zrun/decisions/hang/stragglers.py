@@ -18,7 +18,7 @@ from zrun.decisions.hang.straggler_search import STEPS, Sample, find_stragglers
 from zrun.wire.findings import Finding
 
 SAMPLES: Final = 5
-"""The number of windows, of at least ten steps each, in most of which a straggler must be slower."""
+"""How many samples are compared. Each covers a *window* of ten steps or more, and a straggler is slower in most."""
 _WINDOW_STEPS: Final = STEPS // SAMPLES
 RECOVERED_S: Final = 60.0
 """A finding is withdrawn only after this long, so that a rank near the threshold is not reported again and again."""
@@ -27,9 +27,11 @@ RECOVERED_S: Final = 60.0
 class StragglerDetector:
     """Samples the heartbeats of one attempt and tracks its stragglers.
 
-    The coordinator calls `update_stragglers` with the latest heartbeats. Every ten steps or more, that takes a sample of each rank's
-    own time, and finds the `current` stragglers in the recent samples. `findings` turns them into warnings for the
-    user, and `track_persistently_slow_nodes` names the nodes that have been slow for long enough to be replaced.
+    The coordinator calls `update_stragglers` with the latest heartbeats. Every ten steps or more, that takes a sample
+    of each rank's own time, and finds the `current` stragglers in the recent samples.
+
+    Two calls must follow each update. `findings` turns the stragglers into warnings for the user, and
+    `track_persistently_slow_nodes` names the nodes that have been slow for long enough to be replaced.
     """
 
     def __init__(self) -> None:
@@ -67,7 +69,7 @@ class StragglerDetector:
         return [straggler for straggler in self.current if (straggler.who, straggler.ranks) not in before]
 
     def findings(self, now: float) -> list[Finding]:
-        """Return the stragglers as findings, and withdraw those that have recovered. Call after every `update_stragglers`."""
+        """Return the stragglers as findings, and withdraw those that have recovered."""
         self._last_slow |= {straggler.who: (now, straggler) for straggler in self.current}
         recovered = [straggler for at, straggler in self._last_slow.values() if now - at >= RECOVERED_S]
         for straggler in recovered:
@@ -78,13 +80,15 @@ class StragglerDetector:
         ]
 
     def track_persistently_slow_nodes(self, now: float, for_s: float) -> dict[str, str]:
-        """Describe the nodes that have had a straggler for `for_s` without a break. Call after every `update_stragglers`."""
+        """Describe the nodes that have had a straggler for `for_s` without a break."""
+        # A slow pipeline stage may simply have more work, which another node would not change.
         slow = [straggler for straggler in self.current if not straggler.stages]
         self._slow_since = {straggler.node: self._slow_since.get(straggler.node, now) for straggler in slow}
         return {straggler.node: straggler.text for straggler in slow if now - self._slow_since[straggler.node] >= for_s}
 
     def _take_sample(self, rows: Mapping[int, RankRow], accounts: Callable[[], Mapping[int, Account]]) -> bool:
         """Take a sample if every rank is far enough past the previous one, and return whether one was taken."""
+        # A comparison needs several ranks, all of which measure their waits and are taking steps.
         if len(rows) < 2 or any(row.wait_share is None or RowFlag.STEPPING not in row.flags for row in rows.values()):
             return False
 

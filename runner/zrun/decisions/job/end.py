@@ -8,8 +8,8 @@ After every event, machine.py calls the function of the job's stage, which retur
     ENDING               `advance_ending`     the ranks are being killed; a restart decision follows
     STOPPING, RENEWING   `advance_stopping`   the ranks save and stop, for a requested stop or restart
 
-`end_job_after_persisting` ends the job, after its newest snapshot has been written to disk. An incident's *verdict* is its root cause,
-which `update_verdict` computes from the evidence so far.
+`end_job_after_persisting` first has the job's newest snapshot written to disk. An incident's *verdict* is its root
+cause, which `update_verdict` computes from the evidence so far.
 """
 
 from zrun.decisions.actions import RecordNodeFault
@@ -104,6 +104,7 @@ def advance_stopping(context: EventContext) -> None:
     remarks = _remarks_on_stop(job, own_incident)
     conclusion = Conclusion(stage, request.why, describe_final_save(job, attempt), remarks)
 
+    # The ranks have stopped for a requested restart, so the job goes on.
     if job.stage is Stage.RENEWING:
         if own_incident is None:
             context.close_incident("restart requested")
@@ -127,7 +128,8 @@ def _remarks_on_stop(job: Job, own_incident: Incident | None) -> tuple[str, ...]
     silent_nodes = [node.name for node in members(job) if node.silent]
     if silent_nodes:
         remarks.append(f"{', '.join(silent_nodes)} did not answer, so its workers may still be alive")
-    # An incident without a verdict is a node's announced departure, which is the request or part of it.
+    # Mention a fault, such as a crash during the save. An incident without a verdict is no fault: a node has announced
+    # its departure, which is the request itself or a part of it.
     if own_incident is not None and own_incident.verdict is not None:
         remarks.append(f"meanwhile {own_incident.headline}")
     return tuple(remarks)
@@ -181,6 +183,7 @@ def _explain_decision(context: EventContext, incident: Incident, decision: Decis
     # The error has turned out to be a bug, which first showed in that earlier incident.
     if decision.first_incident is not None:
         clear_data_of_blame(context, job.incidents[decision.first_incident - 1])
+    # A job that fails gets general advice, if the decision has none or zrun only observes.
     if not decision.restart and (not decision.hint or context.spec.observe):
         incident.hint = advise(job, incident, recurs=decision.is_expected_to_recur) or decision.hint
 
@@ -195,10 +198,9 @@ def _account_for_fault(context: EventContext, attempt: AttemptRecord, incident: 
     # If ranks were moved off a suspect node and have failed in the same way, that node is taken back.
     check_failure_followed(context, verdict)
     if decision.restart:
-        # After an exception, the retry saves just before the step that has failed.
-        job.spent.save_at = step_to_save(
-            job, incident
-        )  # before `charge_restart_budgets` replaces the last failure's signature
+        # After an exception, the retry saves just before the step that has failed. This must be chosen before
+        # `charge_restart_budgets` replaces the last failure's signature.
+        job.spent.save_at = step_to_save(job, incident)
     charge_restart_budgets(job, attempt, verdict, decision)
 
 

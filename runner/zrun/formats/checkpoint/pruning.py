@@ -67,7 +67,6 @@ def _describe_added_files(checkpoint: CheckpointInfo) -> str:
 
 def delete(directory: StoragePath, decided: Sequence[RetentionDecision]) -> list[RetentionDecision]:
     """Delete the checkpoints that are not retained, oldest first, and return those deleted. Raises OSError."""
-    # A decision's `checkpoint_info` is the checkpoint that it is about.
     expired = sorted(
         (decision for decision in decided if not decision.keep), key=lambda decision: decision.checkpoint_info.step
     )
@@ -161,7 +160,8 @@ def discard_save(directory: StoragePath, entry: StoragePath, warn: Callable[[str
     state = SavedState(changes=describe_added(find_added(entry)))
     reason_to_keep = find_reason_to_keep(state, Occasion.REWRITTEN)
 
-    # On storage without renames, each save has a unique name such as `step-000500.attempt-2`, which need not be freed.
+    # The name `step-000500` must be freed for the new save, so the entry is moved away even if it is kept. On storage
+    # without renames, each save has a unique name such as `step-000500.attempt-2`, and a kept entry stays where it is.
     has_unique_name = parse_in_place_name(entry.name) is not None
     if not has_unique_name and isinstance(directory, Path) and isinstance(entry, Path):
         if not reason_to_keep:

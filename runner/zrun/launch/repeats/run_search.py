@@ -24,13 +24,12 @@ class RunSearch:
     matcher: LaunchCommand
     """Compares the launch with earlier runs. The command's previous launches have taken the runs in its `used_run_ids`.
 
-    `exactly_matching_runs()` lists the exact matches. `view_run(folder)` returns any run as a PastRun, whose `match` says how its
-    arguments and variables differ (None if it is unrelated), and whose `edited_files` lists the files changed since.
+    It returns each as a PastRun, whose `match` says how its arguments and variables differ, or is None if the run is
+    unrelated.
     """
     same_name_runs: list[RunFolder]
-    """The runs that have the launch's name."""
     launch_position: int
-    """The launch's position: how many launches the command has made before it."""
+    """How many launches the command has made before this one. A launch's record has that as its `number`."""
     options: dict[str, str]
     """The options given to zrun, such as {"resume": ""}."""
     command_folder: CommandFolder
@@ -49,7 +48,7 @@ class RunSearch:
     def _mark_twins_of_old_releases(self) -> None:
         """Mark the matching runs of releases up to 0.4.0 as twins, if this launch could be any of them.
 
-        Those releases told equal launches apart only by their numbers. Their records are those without a `caller`.
+        Those releases told equal launches apart only by their positions. Their records are those without a `caller`.
         """
         launches = {
             run.folder: earlier
@@ -75,8 +74,8 @@ class RunSearch:
 
     def _find_only_similar(self) -> PastRun | None:
         """Return the only run that has this launch's arguments, whatever its variables. A sweep may leave several."""
-        family_runs = [self.matcher.view_run(folder) for folder in self.same_name_runs]
-        similar = [run for run in family_runs if run.match and not run.match.other_arguments]
+        past_runs = [self.matcher.view_run(folder) for folder in self.same_name_runs]
+        similar = [run for run in past_runs if run.match and not run.match.other_arguments]
         return similar[0] if len(similar) == 1 and similar[0].job not in self.matcher.used_run_ids else None
 
     def _find_by_requested_id(self, job: str) -> RunFolder | None:
@@ -102,5 +101,6 @@ class RunSearch:
         # A run that has succeeded has nothing to resume, unless `--step` takes it back to an earlier step.
         if self.matcher.view_run(unused_runs[job]).state == JobState.SUCCEEDED and "step" not in self.options:
             return None
-        is_taken = bool(self.command_folder.note("resumed"))  # only the first launch to get here has the run
+        # Several launches may fit equally well. `note` leaves a mark, so that only the first to get here has the run.
+        is_taken = bool(self.command_folder.note("resumed"))
         return None if is_taken else unused_runs[job]

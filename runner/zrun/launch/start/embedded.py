@@ -70,9 +70,14 @@ def prepare_run(
 ) -> PreparedRun | None:
     """Choose the run and write the job into it. Return None if the run has already succeeded. Raises UsageError.
 
-    `backend` says how the agents are started. If zrun runs a command, such as a shell script, that has made this
-    launch, `observer` tells that command of the run. `token` replaces the run's own access token, if other nodes
-    already have it. With `is_local`, the ranks run on this machine.
+    Args:
+        spec: The job.
+        origin: The job file or the command that has asked for the launch.
+        backend: How the agents are started.
+        observer: Under `zrun bash train.sh`, where train.sh makes this launch, it tells the outer zrun of the run.
+        token: If not empty, an access token that other nodes already have. It replaces the run's own.
+        is_local: Whether the ranks run on this machine.
+
     """
     with ExitStack() as lock:
         lock.enter_context(runs.launch_lock(origin.runs_dir))
@@ -138,6 +143,7 @@ def reject_other_users_run(choice: RunChoice, *, is_asked: bool) -> RunChoice:
 
 def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> None:
     """Raise UsageError if the job must not use its checkpoint folder, as when that has another run's checkpoints."""
+    # With `--on slurm`, this launch repeats one that was submitted earlier, perhaps to resume a run.
     submission = slurm_record.read_submission(choice.folder) if choice.folder and choice.is_submitted else None
     is_submitted_resume = submission is not None and bool(submission["resumed_spec"])
     # `--fresh` allows another run's checkpoints there. So does a resume, because its run may have begun with `--fresh`.
@@ -178,7 +184,6 @@ def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -
 def _record_launch(origin: Origin, folder: RunFolder, choice: RunChoice, *, is_new: bool) -> None:
     """Record the run's origin, and its Slurm allocation if any, so that a later launch can recognize the run."""
     if isinstance(origin, Command):
-        # `is_implicit_resume` means that the run continues without `--resume`, only because the command is the same.
         origin.record(folder, unasked=choice.is_implicit_resume)
         slurm_runs.begin(folder)
     else:
@@ -187,10 +192,10 @@ def _record_launch(origin: Origin, folder: RunFolder, choice: RunChoice, *, is_n
 
 
 def _register(spec: JobSpec, folder: RunFolder, observer: RunObserver, *, keeps_place: bool) -> None:
-    """Let zrun's other commands find the run, and the command above this launch too.
+    """Let subcommands such as `zrun status` find the run, and tell the observer of it.
 
-    Registering makes the run the newest, which is the one that a plain `zrun stop` means. With `keeps_place`, a run
-    that is already registered is therefore not registered again.
+    Registering makes the run the newest, which is the one that a plain `zrun stop` means. A run that merely leaves
+    Slurm's queue should not become that. So with `keeps_place`, a run that is already registered keeps its entry.
     """
     # The parent is the job that runs the command above this launch, if there is one. The registry calls it `host`.
     parent_job = observer.host.job if observer.host else ""
@@ -217,8 +222,8 @@ def _print_notices(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
 def _describe_start(spec: JobSpec, origin: Origin, choice: RunChoice) -> str:
     """Say what the launch does, for the heading.
 
-    A job with `may_run_own_launcher` runs a command, such as a shell script, that may launch trainings. Those can resume although
-    this run is new, so the heading does not call it new while one of them is unfinished.
+    A job may run a shell script that launches trainings of its own. Those can resume although this run is new, so the
+    heading does not call it new while one of them is unfinished.
     """
     if choice.folder is not None:
         return "resuming" if find_saved_work(choice.folder) is SavedWork.CERTAIN else "a new attempt"
@@ -264,7 +269,7 @@ def switch_to_earlier_run(job_file: JobFile, folder: RunFolder) -> JobFile | Non
     # Delete the failed run, unless it has kept files of the user's. Under Slurm it stays too, because the command that
     # has submitted the batch script may still be reading it.
     has_users_files = any((folder.root / "preserved").glob("*"))
-    may_be_followed = job_file.slurm is not None
-    if not (has_users_files or may_be_followed):
+    may_still_be_read = job_file.slurm is not None
+    if not (has_users_files or may_still_be_read):
         shutil.rmtree(folder.root, ignore_errors=True)
     return replace(job_file, resume=job, submission=slurm_record.read_submission(folder))

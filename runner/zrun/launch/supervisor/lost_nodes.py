@@ -20,8 +20,8 @@ POLL_S: Final = 10.0
 class LostNodeWatch:
     """The supervisor calls `look` at `due`. Slurm is asked only while the job is between two attempts.
 
-    If too few nodes are left, the job is preempted, as it would be after `placement.wait`. A preemption limits the time
-    for writing the snapshot, so it comes only once the nodes have done that.
+    If too few nodes are left, the job is preempted, so that it can be requeued without waiting for `placement.wait`.
+    A preemption limits the time for writing the snapshot, so it comes only once the nodes have done that.
     """
 
     def __init__(self, folder: RunFolder, job: slurm_job.SlurmJob, nodes_min: int, log: Callable[[str], None]) -> None:
@@ -43,7 +43,7 @@ class LostNodeWatch:
             if status["state"] != JobState.RECOVERING or last_attempt(status)["outcome"] is None:
                 return
             nodes = self._remaining_nodes()
-            if not nodes or len(nodes) >= self._nodes_min:
+            if not nodes or len(nodes) >= self._nodes_min:  # the nodes are unknown, or enough are left
                 return
             # A node holds back the requeue while its snapshot is not on disk yet.
             if any(requeue_hold.is_held(folder, node) for node in nodes):

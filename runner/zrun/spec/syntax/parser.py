@@ -98,8 +98,8 @@ class _OpenNode:
 class _Builder:
     """Builds the tree from events. Uses an explicit stack, so that deep nesting cannot overflow Python's.
 
-    The start of a list or a block pushes an open node, and its end pops it. Each finished value is placed in the node
-    on top of the stack, or becomes the root. An alias places its anchor's node once more.
+    The start of a sequence or a mapping pushes an open node, and its end pops it. Each finished value is placed in the
+    node on top of the stack, or becomes the root. An alias (`*name`) places the node of its anchor (`&name`) once more.
     """
 
     def __init__(self, source: Source) -> None:
@@ -158,7 +158,7 @@ class _Builder:
     def _place(self, node: Node, weight: int, at: Span | None = None) -> None:
         """Add a finished value to the innermost open node. In a mapping, keys and values arrive in turn.
 
-        For an alias, `at` is its own place, which errors show instead of the anchor's.
+        For an alias, `at` is its own location, which errors show instead of the anchor's.
         """
         span = at or node.span
         if not self._stack:
@@ -175,8 +175,9 @@ class _Builder:
         elif parent.key is None:
             parent.key = self._as_key(node, span)
         else:
+            # The value is missing, as in `nodes:`. ruamel locates it on the next line, but errors should show the key.
             if isinstance(node, Scalar) and node.empty and not node.text:
-                node = Scalar(parent.key.span, "")  # the parser locates a missing value on the next line
+                node = Scalar(parent.key.span, "")
             parent.node.pairs.append((parent.key, node))
             parent.key = None
 

@@ -55,7 +55,7 @@ class Filler:
             self._fill_cache(node, value)
         elif node["kind"] == Kind.LIST:
             self._fill_list(node, value, view, is_new=is_new)
-        elif view.content != node.get("content"):
+        elif view.content != node.get("content"):  # any state besides items and attributes, such as a position
             building.set_content(node, value)
         self._fill_members(node, value, view)
 
@@ -139,8 +139,8 @@ class Filler:
         if graph.is_node(reference) or current is MISSING or value is MISSING or are_same([current], [value]):
             return value
 
-        # The saved atom replaces a different live one. That is expected of a value that training changes, such as a
-        # counter. Any other value with a name is a setting, which the restarted script has chosen differently.
+        # The saved atom replaces a different live one. That is expected of data, such as `counts[3]`, and of a value
+        # that training changes, such as a counter. Anything else is a setting, which the script has now set otherwise.
         path = graph.child_path(node, name, is_member=field == "members")
         if type(name) is not str or path in self.overrides.changed_by_training:
             return value

@@ -43,6 +43,7 @@ def values_for(action: argparse.Action, checkpoint: Checkpoint, *, wants_folder:
     if (switch := _switch_on(action)) is not None:
         return [[switch]]
     if action.choices is not None:
+        # Of choices such as `never` and `latest`, try those that ask for a resume.
         return [[str(choice)] for choice in action.choices if str(choice) in KEYWORDS]
     # Make no guess for several values, or for an epoch, where either the saved or the next one could be meant.
     if action.nargs not in (None, "?", 1) or "epoch" in name:
@@ -91,6 +92,7 @@ def _switch_on(action: argparse.Action) -> str | None:
     default = str(action.default).lower()
     if action.type is int:
         is_count = re.search(r"step|iter|epoch", f"{name_of(action)} {help_of(action)}")
+        # A default of 0 alone proves nothing, as in `--resume-step 0`. The help must describe a switch too.
         return "1" if default == "0" and not is_count and _ZERO_OR_ONE.search(help_of(action)) else None
     # A default such as "no" or "False" gives "yes" or "True", unless the help quotes a value such as 'latest'.
     if isinstance(action.default, str) and default in _ON_BY_OFF and not _QUOTED_KEYWORD.search(help_of(action)):

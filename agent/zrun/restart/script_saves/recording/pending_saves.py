@@ -14,7 +14,7 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.save_replay import replay_saves
 
 _MAX_AWAITED: Final = 4
-"""The most saves that are followed while they are being written. A save that has failed never ends."""
+"""How many incomplete saves are followed. Older ones are given up, because a save that has failed never ends."""
 
 
 class Review(NamedTuple):
@@ -59,6 +59,7 @@ class PendingSaves:
     def prune(self, review: Review, newest: saves.Save | None, current_step: int) -> None:
         """Give up the saves before the `newest` complete one, and forget the entries that no awaited save needs."""
         awaited = [save for save in review.awaited if newest is None or save.id > newest.id]
+        # The training has moved on from a `finished` save. If that is still awaited, a background thread is writing it.
         self.awaits_files = any(save.finished for save in awaited)
         oldest_needed_step = min((save.id.step for save in awaited), default=current_step)
 

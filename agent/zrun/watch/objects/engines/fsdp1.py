@@ -78,7 +78,11 @@ class Fsdp1Adapter(EngineAdapter):
             return
 
         # For each original, FSDP notes which range of it, if any, lies in this rank's slice. Say that two ranks share
-        # parameters of 6 and 4 elements. Rank 1 then has the (start, length, offset) of (5, 1, 0) and (0, 4, 1).
+        # the parameters a and b, of 6 and 4 elements. Rank 1's slice is then [a5, b0, b1, b2, b3]:
+        #
+        #          start (in the parameter)   length   offset (in the slice)
+        #     a    5                          1        0
+        #     b    0                          4        1
         layout = zip(self._originals(), flat._shapes, flat._shard_param_infos, flat._strides, strict=True)
         segments = []
         for parameter, shape, shard, strides in layout:
@@ -104,7 +108,8 @@ class Fsdp1Adapter(EngineAdapter):
         """Yield the tensors that FSDP's next forward pass will cast, each with its new dtype."""
         yield from self._stale_parameters()
         dtype = self.engine.mixed_precision.buffer_dtype
-        if dtype is not None and self.engine._is_root is None:  # no forward pass has initialized it
+        # FSDP casts the buffers in its first forward pass. Until then, `_is_root` is None.
+        if dtype is not None and self.engine._is_root is None:
             yield from ((buffer, dtype) for buffer in self.engine.buffers() if buffer.is_floating_point())
 
     def _stale_parameters(self) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
@@ -133,7 +138,8 @@ class Fsdp1Adapter(EngineAdapter):
         if flat._params is None:
             # The load has restored this flag on the placeholders, but FSDP reads it from the flat parameter.
             flat.requires_grad = self._originals()[0].requires_grad
-        # After an evaluation, FSDP would reuse the weights that it gathered before the load.
+        # The weights may still be gathered, as after an evaluation. Free them, or FSDP would use those from before the
+        # load in its next forward pass.
         if hasattr(flat, "_full_param_padded") and not handle.needs_unshard():
             handle.reshard(free_unsharded_flat_param=True)
             handle._prefetched = False

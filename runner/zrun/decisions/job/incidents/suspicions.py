@@ -1,7 +1,7 @@
 """Reports a suspected hang at once, and decides how long the attempt may go on.
 
-The incident opens while the attempt still runs. Progress closes it as a false alarm. A proof of the hang, or the end of
-the PATIENCE or BUSY timer, fails the attempt.
+The incident opens while the attempt still runs. Progress closes it as a false alarm. A proof of the hang fails the
+attempt, and so does the end of either timer: PATIENCE for an idle suspect, or the longer BUSY for one that shows work.
 
 The patience is *adaptive* if the user has set none, so that zrun chooses one for each suspicion.
 """
@@ -23,11 +23,12 @@ from zrun.decisions.transitions import TRAINING, Stage
 def handle_suspicion(context: EventContext, event: Suspected) -> None:
     """Handle the hang detector's report, which comes again whenever the suspect changes."""
     job = context.job
+    # Ignore a late report of an earlier attempt, and any report while no progress is expected of the ranks.
     if event.attempt != job.attempt or job.stage not in TRAINING or job.stage is Stage.SUSPENDED:
         return
 
     incident = current_incident(job)
-    if event.cleared:
+    if event.cleared:  # the ranks have made progress again
         if incident is not None and incident.suspicion:
             if incident.suspected is not None:
                 incident.suspected = structs.replace(incident.suspected, cleared=True)
@@ -64,13 +65,14 @@ def _end_or_wait(context: EventContext, incident: Incident, event: Suspected) ->
         context.set_reason(f"suspected: {incident.headline} (watchdog.on_hang: notify, so no action is taken)")
     elif event.kind == "slow":
         context.set_reason(f"suspected: {incident.headline}; slow but not hung, so no action is taken")
-    elif event.provable or event.timed_out:
+    elif event.provable or event.timed_out:  # as in a deadlock, or after a collective's timeout
         fail_attempt(context)
     elif event.on_purpose:
         _start_busy_timer(context, incident, event, "it appears to wait on purpose")
     elif event.busy:
         _start_busy_timer(context, incident, event, "it appears to be working")
     elif is_adaptive(job) and stalled_here_before(job, event):
+        # A stall that returns at one place is probably a slow part of the script, which a restart would not cure.
         _start_busy_timer(context, incident, event, "it has stalled here before")
     else:
         _start_patience_timer(context, incident, event)
@@ -98,7 +100,10 @@ def _start_busy_timer(context: EventContext, incident: Incident, event: Suspecte
 
 
 def _report_wait(context: EventContext, incident: Incident, event: Suspected, reason: str, setting: str) -> None:
-    """Say when the attempt ends: at the first timer, or at the collective timeout of the ranks that wait."""
+    """Say when the attempt ends: at the first timer, or at the collective timeout of the ranks that wait.
+
+    `setting` is the field of `watchdog` with which the user can change the wait.
+    """
     job = context.job
     deadlines = [job.timers[name] for name in (PATIENCE, BUSY) if name in job.timers]
     # The collective timeout runs from the last progress, which was `detected_s` before the incident opened.

@@ -70,7 +70,8 @@ def _update_attempt(job: Job, event: NodeHeard) -> None:
     if assignment is not None and assignment.boot == event.boot:
         current.missing_since_launch = tuple(name for name in current.missing_since_launch if name != event.node)
         current.near_memory_limit.pop(event.node, None)
-        # If the node is lost after such a report, the loss is taken for an OOM kill of its container.
+        # If the node is lost after such a report, the loss is taken for an OOM kill of its container. That does not
+        # apply if the node has announced that it is leaving, as at a preemption.
         if event.near_memory_limit and event.leaving_in_s is None:
             current.near_memory_limit[event.node] = event.near_memory_limit
 
@@ -102,7 +103,7 @@ def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> 
 
 
 def _record_store_port(context: EventContext, event: NodeHeard) -> None:
-    """Record the store port chosen by the attempt's first node. It changes if the first choice was in use."""
+    """Record the port of torch's rendezvous store. The first node chooses it, and another if that was in use."""
     current = context.job.latest_attempt
     if current is None or event.attempt != current.number or not event.master_port:
         return
@@ -121,6 +122,7 @@ def _update_completed_step(job: Job, reporter: Member) -> None:
     current = job.latest_attempt
     if current is None or reporter.step <= current.completed:
         return
+    # "ahead" only labels this question, so that the next search can begin at the node that was behind.
     if all_members_satisfy(
         job, "ahead", lambda other: other.attempt == current.number and other.step > current.completed
     ):

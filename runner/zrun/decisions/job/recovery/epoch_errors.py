@@ -12,7 +12,8 @@ from zrun.decisions.job.recovery.error_patterns import STEP_PHASES, Occurrence, 
 def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
     """Return whether the error has come at one place of successive epochs or saves, and no sample explains that."""
     series = first_at_each_step(occurrences)
-    # The newest attempt must be the first to have failed at a later step than all the others.
+    # There is no new evidence if all failures were at one step, or if the newest has not come later than all others.
+    # So failures at the steps 100, 100, 200 are judged, but not those at 100, 200, 200 or at 200, 100.
     if len(series) < 2 or series[-1] is not occurrences[-1]:
         return False
 
@@ -30,7 +31,8 @@ def _may_share_bad_sample(earlier: Occurrence, latest: Occurrence) -> bool:
     # The dataset has raised while it was reading a training sample.
     if latest.failure.failed_read is not None and latest.failure.failed_read["is_training"]:
         return True
-    # Ranks with different data, or the epoch's short last batch, point to the code instead.
+    # The code is the likelier cause if ranks with different data have failed alike, or if the batch was the epoch's
+    # short last one. `full_batch_size` is set only in that case.
     if latest.is_on_different_data or latest.full_batch_size:
         return False
 
@@ -92,7 +94,7 @@ def _is_within_step(occurrence: Occurrence) -> bool:
     Random errors within steps 100 and 199 could otherwise look periodic: zrun's state is from step 99, so both the
     starts and the failures are 99 steps apart.
     """
-    if occurrence.failure.data is not None:
+    if occurrence.failure.data is not None:  # the rank was training on a batch
         return True
     attempt = occurrence.attempt
     resumed_from_zrun_state = attempt.resumed_from is not None or attempt.resumed_tier in {"memory", "peer"}

@@ -6,7 +6,8 @@ raises too before the job has got any further, the sample was not the cause, and
 strikes, an error that hits every sample ends the job in the third attempt.
 
 A `FailedRead` names the dataset (`source`) and the sample's `index`. Its `spare` is another sample that the same
-process has read without an error, or None if there is no such sample.
+process has read without an error, or None if there is no such sample. The substitute is normally a good sample of the
+same batch. The spare serves as the substitute only in a batch that has none.
 """
 
 from dataclasses import dataclass
@@ -32,7 +33,10 @@ class _Suspect:
 
 
 def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | None:
-    """Return the quarantine decision, or None if no sample is implicated yet. Does not modify the job."""
+    """Return the quarantine decision, or None if no sample is implicated yet. Does not modify the job.
+
+    Only a new quarantine restarts the job. Lifting one fails the job, and so does exceeding `data.max_quarantined`.
+    """
     if job.spec is None:
         return None
     if lifted := _find_disproved(job, incident):
@@ -63,7 +67,7 @@ def awaits_next_strike(job: Job, incident: Incident) -> bool:
     retried only if a single sample has raised, and with another error than the previous failure's.
     """
     suspects = _find_suspects(job, incident)
-    # `same_as` is a failure's signature. `job.spent`, the record of earlier restarts, has that of the previous failure.
+    # `same_as` is a failure's exception, line and message. `job.spent` has those of the previous failure.
     is_new_error = incident.verdict is not None and incident.verdict.same_as != job.spent.same_as
     others_were_read = any(suspect.sample.spare is not None for suspect in suspects)
     return others_were_read or (is_new_error and len(suspects) == 1)
@@ -87,7 +91,7 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
     whether the dataset is used for training.
     """
     if job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
-        return []
+        return []  # a 0 in either field turns the quarantine off
 
     quarantined = {(sample.source, sample.index) for sample in samples_among(job.quarantined)}
     failed_samples = {(read["source"], read["index"]) for read in _failed_reads(incident)} - quarantined
@@ -105,7 +109,7 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
 
     suspects = []
     for (source, index), reads in history.items():
-        if any(read["is_training"] for _, read in reads):
+        if any(read["is_training"] for _, read in reads):  # samples of an evaluation are never replaced
             spare = next((read["spare"] for _, read in reads if read["spare"] is not None), None)
             suspects.append(_Suspect(BadSample(source, index, spare), len({attempt for attempt, _ in reads})))
     return suspects
@@ -114,7 +118,7 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
 def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     """Return the latest quarantined samples if replacing them has not helped, and else nothing.
 
-    It has not helped if a substitute has raised, or if the same error has returned and no sample was readable at all.
+    It has not helped if the same error has returned and no sample was readable at all, or if a substitute has raised.
     """
     spent = job.spent
     cause = incident.verdict.failure if incident.verdict is not None else None
