@@ -44,7 +44,7 @@ class MegatronSaves(StagedSaves):
         """Megatron's module with the training loop."""
         self._args = training.get_args()
         # `is_empty_async_queue` is defined in the same module as `maybe_finalize_async_save`, so look it up there.
-        self._is_idle = sys.modules[training.maybe_finalize_async_save.__module__].is_empty_async_queue
+        self._is_writer_idle = sys.modules[training.maybe_finalize_async_save.__module__].is_empty_async_queue
         # zrun asks for no saves without a `--save` folder, in a run that only evaluates, or in reinforcement learning,
         # which can be saved only between two rollouts.
         self.enabled = bool(self._args.save and not (self._args.skip_train or vars(self._args).get("perform_rl_step")))
@@ -136,7 +136,7 @@ class MegatronSaves(StagedSaves):
         write_bytes(Path(self._args.save, _TRACKER_FILE), str(step).encode(), mode=0o666)
 
     def is_writing(self) -> bool:
-        return not self._is_idle()
+        return not self._is_writer_idle()
 
     def wait(self) -> None:
         self._training.maybe_finalize_async_save(blocking=True)

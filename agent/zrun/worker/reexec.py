@@ -99,7 +99,7 @@ def wrap_command(path: Any, arguments: Sequence[Any], python: str) -> list[str] 
 
     for index, word in enumerate(candidates):
         if _is_same_python(word, python):
-            program_index = _first_of_program(words, index + 1)
+            program_index = _find_program_index(words, index + 1)
             if program_index is None:
                 return None
             if words[program_index : program_index + 2] == ["-m", "zrun.worker"]:
@@ -123,7 +123,7 @@ def _which(name: str) -> Path | None:
     return next((Path(folder, name) for folder in folders if os.access(Path(folder, name), os.X_OK)), None)
 
 
-def _first_of_program(words: Sequence[str], index: int) -> int | None:
+def _find_program_index(words: Sequence[str], index: int) -> int | None:
     """Return the index of the script or `-m` in a Python command line, or None if there is neither.
 
     The search starts at `index`, and skips options such as `-u` and `-X dev`. It gives up at `-c`, which has no script,

@@ -124,8 +124,10 @@ def _find_unexpanded(place: str) -> str:
     path = Path()
     for part in Path(place).parts:
         path /= part
-        if _SHELL_EXPANSION.fullmatch(part) and not (path.is_absolute() and os.path.lexists(path)):
-            return part
+        if _SHELL_EXPANSION.fullmatch(part):
+            exists_literally = path.is_absolute() and os.path.lexists(path)
+            if not exists_literally:
+                return part
     return ""
 
 

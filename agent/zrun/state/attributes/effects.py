@@ -101,7 +101,7 @@ class Effects:
                 # The attribute was not saved, and the restarted script has not set it either, so it is lost.
                 self.changes_process_state = True
         elif is_global:  # NAME = ..., or NAME.attribute = ...
-            is_inside_saved = len(names) > 1 and self._is_tracked(method.function.__globals__.get(names[0]))
+            is_inside_saved = len(names) > 1 and self._is_saved_global(method.function.__globals__.get(names[0]))
             # Replacing `forward` patches code, which no checkpoint holds, even if the object itself is saved.
             if is_inside_saved and names[-1] != "forward":
                 self.changes_saved_state = True
@@ -152,7 +152,7 @@ class Effects:
         is_saved_whole = isinstance(value, nn.Module) or is_stateful(value) or is_random_generator(value)
         return is_data or is_saved_whole or self._finder.is_saved_elsewhere(value) or self._finder.is_owner(value)
 
-    def _is_tracked(self, value: Any) -> bool:
+    def _is_saved_global(self, value: Any) -> bool:
         """Whether a global variable is a part of the training that zrun saves."""
         is_root = any(value is owner for owner in self._finder.owners().values())
         return is_root or (self._finder.is_saved_elsewhere(value) and self.is_state(value))

@@ -117,8 +117,9 @@ class Changes:
             # Library layers set and clear derived attributes on their own.
             is_library_layer = issubclass(entry.owner, nn.Module) and not usage_of(entry.owner).user_classes
             was_set_or_cleared = before is None or entry.fingerprint is None
-            if not (is_library_layer and was_set_or_cleared):
-                changed.append((path, entry))
+            if is_library_layer and was_set_or_cleared:
+                continue
+            changed.append((path, entry))
         return sorted(changed, key=lambda change: change[0])
 
     def _reshaped_paths(self, scan: Scan, *, compare_dtypes: bool) -> list[str]:

@@ -24,9 +24,9 @@ from zrun.state.memory.measurements import Measurements, SlotState
 _FIRST_WITHIN_S: Final = 100.0
 _FIRST_WITHIN_STEPS: Final = 3
 """After this time and these steps, the training waits for the first snapshot's memory."""
-_LATER_WAIT_S: Final = 5.0
+_LATER_TRAINING_WAIT_S: Final = 5.0
 """If earlier trainings of the process have spent the opening balance, a new one waits this long for a snapshot."""
-_SECOND_WAIT_S: Final = 60.0
+_WAIT_AFTER_COSTLY_S: Final = 60.0
 """The interval after a costly first snapshot."""
 _COSTLY_BYTES: Final = 256 << 20
 _COSTLY_S: Final = OPENING_S / 2
@@ -84,7 +84,7 @@ class MemoryCadence:
         self._costs: deque[float] = deque(maxlen=_REMEMBERED_COSTS)
         self.next_try_step = max(1, resumed)
         """The step of the next periodic try."""
-        self._earliest = self.next_try_step
+        self._first_unsaved_step = self.next_try_step
         """The first step that has no snapshot yet."""
         self._retry_steps = 1
         """By how many steps the next postponement puts a snapshot off."""
@@ -113,7 +113,9 @@ class MemoryCadence:
         `checkpoint` says that the step is also saved to disk. That needs a copy of the state anyway, so under "auto"
         it is made as a snapshot, even if none is due.
         """
-        return step >= (self._earliest if checkpoint and self._every == "auto" else self.next_try_step)
+        if checkpoint and self._every == "auto":
+            return step >= self._first_unsaved_step
+        return step >= self.next_try_step
 
     def allows(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Whether the mirrors, the slot and the account allow a snapshot of `step`. If not, schedule the next try."""
@@ -154,7 +156,9 @@ class MemoryCadence:
 
     def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
         """Whether the first snapshot is overdue: after one more step, it would have been put off for over `limit_s`."""
-        if self._account.knows_first_cost or self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:
+        if self._account.knows_first_cost:  # it has been taken
+            return False
+        if self._began_s is None or step - self._resumed < _FIRST_WITHIN_STEPS:  # the training has only just begun
             return False
         return measured.trained_s + measured.step_s - self._began_s > limit_s
 
@@ -166,10 +170,10 @@ class MemoryCadence:
 
         # Each training has its own account. A script with many short ones, such as folds, must not spend an opening
         # balance on each. `earlier_s` is what the snapshots of its earlier trainings have cost.
-        if measured.earlier_s >= OPENING_S and measured.trained_s < _LATER_WAIT_S:
-            return _LATER_WAIT_S - measured.trained_s
+        if measured.earlier_s >= OPENING_S and measured.trained_s < _LATER_TRAINING_WAIT_S:
+            return _LATER_TRAINING_WAIT_S - measured.trained_s
         if self._follows_costly_first:
-            return self._taken_s + _SECOND_WAIT_S - measured.trained_s
+            return self._taken_s + _WAIT_AFTER_COSTLY_S - measured.trained_s
 
         # Until the usual cost is known, it is enough to be out of debt. Afterwards the balance must cover that cost.
         if measured.cost_s is None or not self._has_taken_second:
@@ -196,7 +200,7 @@ class MemoryCadence:
         if self._has_taken_second and measured.slot is SlotState.PINNING:
             self._account.begin_free_snapshot(measured)
 
-        self._earliest = step + 1
+        self._first_unsaved_step = step + 1
         self.next_try_step = step + self._steps_until_next(step, measured)
 
     def _steps_until_next(self, step: int, measured: Measurements) -> int:
@@ -247,6 +251,8 @@ class MemoryCadence:
 
     def pinning_pays(self, measured: Measurements) -> bool:
         """Whether to pin the slot of the next snapshot. It does unless the training is known to end soon."""
-        if self._every != "auto" or self._began_s is None or not measured.steps_left:
+        if self._every != "auto":  # the user has chosen the interval, so costs are not weighed
+            return True
+        if self._began_s is None or not measured.steps_left:  # the remaining time is unknown
             return True
         return measured.steps_left * measured.step_s > _PINNING_PAYS_S

@@ -277,14 +277,13 @@ class OptimizerSteps:
         those calls are ignored.
         """
         heartbeat = self._rank.heartbeat
-        if (
-            at_boundary
-            or heartbeat is None
-            or self._rank.has_script_ended
-            or self.guard.disabled
-            or not self.training_ended()
-        ):
+        if at_boundary or heartbeat is None:
             return
+        if self._rank.has_script_ended or self.guard.disabled:  # steps are no longer counted
+            return
+        if not self.training_ended():
+            return
+
         phase, _ = heartbeat.phase
         # A last evaluation is left too, because no `model.train()` will follow to end it.
         if phase is Phase.STEP or (self.is_evaluating and phase is Phase.EVAL):

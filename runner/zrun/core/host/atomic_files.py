@@ -22,7 +22,8 @@ def write_bytes(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     except BaseException as error:
         with contextlib.suppress(OSError):
             temporary.unlink()
-        if not isinstance(error, OSError) or error.errno not in NO_RENAMES:
+        lacks_renames = isinstance(error, OSError) and error.errno in NO_RENAMES
+        if not lacks_renames:
             raise
         _write_object(path, data, mode)
     fsync_folder(path.parent)

@@ -165,7 +165,7 @@ def discard_save(directory: StoragePath, entry: StoragePath, warn: Callable[[str
     has_unique_name = parse_in_place_name(entry.name) is not None
     if not has_unique_name and isinstance(directory, Path) and isinstance(entry, Path):
         if not reason_to_keep:
-            _discard(directory, entry)
+            _delete_via_trash(directory, entry)
             return True
         entry = set_aside(directory, entry)
     elif not reason_to_keep:
@@ -176,7 +176,7 @@ def discard_save(directory: StoragePath, entry: StoragePath, warn: Callable[[str
     return False
 
 
-def _discard(directory: Path, entry: Path) -> None:
+def _delete_via_trash(directory: Path, entry: Path) -> None:
     """Delete an entry by way of the trash, or where it is if the file system cannot rename it."""
     trash_path = _move_to_trash(directory, entry)
     if trash_path is None:

@@ -67,10 +67,13 @@ class RunSearch:
             return None
         if job:
             return self._find_by_requested_id(job)
-        last = last_run or self._find_only_similar()
-        if last is None or last.state == JobState.SUCCEEDED or (last.match and last.match.has_twin):
+
+        run = last_run or self._find_only_similar()
+        if run is None or run.state == JobState.SUCCEEDED:  # there is nothing to resume
             return None
-        return last.folder
+        if run.match and run.match.has_twin:  # it may be another launch's run
+            return None
+        return run.folder
 
     def _find_only_similar(self) -> PastRun | None:
         """Return the only run that has this launch's arguments, whatever its variables. A sweep may leave several."""

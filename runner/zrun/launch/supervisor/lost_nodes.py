@@ -40,7 +40,8 @@ class LostNodeWatch:
         folder = self._folder
         with Target(folder.job, "", folder).client(timeout_s=slurm_job.URGENT_S) as client:
             status = decode_status(client.status(folder.job))
-            if status["state"] != JobState.RECOVERING or last_attempt(status)["outcome"] is None:
+            is_between_attempts = status["state"] == JobState.RECOVERING and last_attempt(status)["outcome"] is not None
+            if not is_between_attempts:
                 return
             nodes = self._remaining_nodes()
             if not nodes or len(nodes) >= self._nodes_min:  # the nodes are unknown, or enough are left

@@ -136,7 +136,9 @@ class Filler:
             return current if has_live_reading else clocks.clock_value_after(*reference[graph.CLOCK])
 
         value = self.references.resolve(reference, current)
-        if graph.is_node(reference) or current is MISSING or value is MISSING or are_same([current], [value]):
+        if graph.is_node(reference):  # an object is compared when its own node is filled
+            return value
+        if current is MISSING or value is MISSING or are_same([current], [value]):  # no live value is overridden
             return value
 
         # The saved atom replaces a different live one. That is expected of data, such as `counts[3]`, and of a value

@@ -18,7 +18,9 @@ def recurs_in_each_epoch(occurrences: list[Occurrence]) -> bool:
         return False
 
     earlier, latest = series[-2:]
-    if not (is_script_exception(earlier) and is_script_exception(latest)) or _may_share_bad_sample(earlier, latest):
+    if not (is_script_exception(earlier) and is_script_exception(latest)):
+        return False  # something other than a bug, such as an outage or a device, explains one of them
+    if _may_share_bad_sample(earlier, latest):
         return False
     return is_at_one_place(series) or _follows_each_save(earlier, latest)
 

@@ -56,7 +56,7 @@ def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | Non
         reason = f"{cause}, but data.max_quarantined allows only {data.max_quarantined} bad samples"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
     entries = tuple(str(suspect.sample) for suspect in guilty)
-    return QuarantineDecision(f"{cause}: restarting with a substitute", entries)
+    return QuarantineDecision(f"{cause}: restarting with a substitute", data_to_quarantine=entries)
 
 
 def awaits_next_strike(job: Job, incident: Incident) -> bool:
@@ -126,14 +126,17 @@ def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
     if cause is None or not reads:
         return []
 
-    # The `poison_*` fields describe the failure that led to the latest quarantine. Its attempt is 0 if there is none.
-    # Once the job has got past that failure, by completing `poison_step`, the quarantine has helped, and stays.
-    if not spent.poison_attempt or job.best_step >= spent.poison_step:
+    # The `poison_*` fields describe the failure that led to the latest quarantine.
+    if not spent.poison_attempt:  # nothing has been quarantined
+        return []
+    if job.best_step >= spent.poison_step:  # the job has got past that failure, so the quarantine has helped
         return []
 
+    # Unlike `same_as`, this signature leaves out the message, which may name another file for each sample.
     is_same_error = spent.poison_frame == batch_failure_signature(job, cause)
     nothing_is_readable = is_same_error and all(read["spare"] is None for read in reads)
-    if not nothing_is_readable and not any(read["is_substitute"] for read in reads):
+    is_disproved = nothing_is_readable or any(read["is_substitute"] for read in reads)
+    if not is_disproved:
         return []
 
     # The latest quarantine consists of the entries that the attempt before it did not have yet.
