@@ -81,7 +81,7 @@ class Capture:
         self.files = files
         """Records which files the loop changes, because a resume does not roll those back."""
         self.passes = Passes(rank)
-        """Follows the iterators of the script's DataLoaders."""
+        """Follows each `iter(loader)` of the script. Only here does "pass" mean a whole traversal of a DataLoader."""
         self.reentry: Reentry | None = None
 
         self._start = start
@@ -131,7 +131,7 @@ class Capture:
         self._captured = CapturedLoop(self.rank, self.tracker, self._guard, nest, state)
 
     def on_all_ranks(self, own: bool) -> bool:
-        """Return whether every rank has passed True. Collective."""
+        """Return whether the condition holds on every rank. Collective."""
         return not self.rank.part(StateSequence).open().on_any_rank(not own)
 
     # The hooks
@@ -158,6 +158,7 @@ class Capture:
         return original(*args, **kwargs)
 
     def _before_backward(self) -> None:
+        # A debugger may have started during a trace, which will then never reach its safe point.
         if self._tracer.was_displaced:
             raise RuntimeError("another trace function has replaced zrun's")
         if self._stage is _CaptureStage.SEARCHING and self._search.is_plain_loop():
@@ -189,7 +190,7 @@ class Capture:
 
     def _find_nest(self, innermost: FrameType) -> None:
         """Look for the nest in the stack that ends in `innermost`. That may take several steps."""
-        if not self._search.is_plain_loop():
+        if not self._search.is_plain_loop():  # a Session or a framework saves this training
             self._switch_off()
         elif (nest_and_frame := self._search.after_step(innermost)) is not None:
             nest, step_frame = nest_and_frame
@@ -213,6 +214,7 @@ class Capture:
         if self._tracer.is_armed or not is_due:
             return
 
+        # This is None for an update outside the step loop, such as one for the last gradients of an epoch.
         frame = loop.nest.step_frame(innermost)
         if sys.gettrace() is not None and not self._has_warned_of_debugger:
             self._has_warned_of_debugger = True
@@ -278,7 +280,8 @@ class Capture:
         """Refuse a resume in which the script updates its weights too early."""
         if self._stage is not _CaptureStage.REENTERING or self.reentry is None or self._resume is None:
             return
-        # The set-up may take as many steps as it did in the first attempt. Inside the nest, it may take none.
+        # Inside the nest (`has_begun`), no step may come before the saved pass. The set-up may take as many steps as it
+        # did in the first attempt, as for a warm-up.
         if self.reentry.has_begun or self._training.step >= self._resume.plan.steps_before:
             self._resume.refuse(RefusalError("the script trains before it has come to the saved pass of its loop"))
 
@@ -303,7 +306,7 @@ class Capture:
         loop.begin_after_resume(resume.plan.training, resume.values, resume.restored)
 
         self.files.recorder.begin(resume.plan.training)
-        # A file is *ahead* if the earlier attempt changed it after the saved step. The loop must not read one.
+        # The loop must not read a file that the earlier attempt has changed after the saved step.
         self.files.newer_than_state.begin(step, resume.refuse, Exemptions().covers)
         with self.tracker.paused():  # these file operations are not the script's
             loop.record_plan(resume.plan)
@@ -343,6 +346,7 @@ class Capture:
         """
         if phase == "start" and self._stage is _CaptureStage.SAVING:
             caller = sys._getframe().f_back  # noqa: SLF001 - documented
+            # Most collections are automatic. Inspect the stack only if the caller's code mentions `collect`.
             if caller is not None and "collect" in caller.f_code.co_names and self._training.in_training_thread():
                 self._check_still_inside()
 
@@ -375,7 +379,7 @@ class Capture:
 
     def script_ended(self, error: BaseException | None) -> None:
         """Clean up, and find out whether the script's end means that its resume has failed."""
-        if self.rank.is_forked_child:  # a process that the rank has forked
+        if self.rank.is_forked_child:
             return
         if self._stage is _CaptureStage.REENTERING and self.reentry is not None:
             exits.end_before_resume(self.rank, error, has_begun=self.reentry.has_begun)
@@ -410,5 +414,5 @@ class Capture:
             return
         consensus.disconnect()
         self._switch_off()
-        if not consensus.is_lost_peer(error):
+        if not consensus.is_lost_peer(error):  # a lost peer only follows from another rank's error or refusal
             self.rank.warn(f"{_NOT_CAPTURED} from now on, because of an error ({summarize(error)})")

@@ -21,7 +21,7 @@ def reporting_parse_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (ZrunError, PermissionError, FileNotFoundError, MemoryError):
-        raise
+        raise  # zrun's errors explain themselves, and the others say nothing about the file's content
     except Exception as error:  # malformed input can raise nearly anything
         detail = re.split(r"\n|\. ", str(error))[0][:200]
         raise DamagedError(
@@ -47,12 +47,13 @@ def load(path: Path, data: bytes | None = None) -> Any:
         warnings.simplefilter("ignore")
         if zipped := zipfile.is_zipfile(source()):
             with zipfile.ZipFile(source()) as archive:
-                # torch can be told to write no CRCs.
+                # torch can be told to write no CRCs. All are then 0, and the file is loaded unchecked.
                 if any(entry.CRC for entry in archive.infolist()) and (bad := archive.testzip()):
                     raise ValueError(f"checksum mismatch in {bad}")
         try:
             return torch.load(source(), map_location="cpu", weights_only=True, mmap=zipped and data is None)
         except pickle.UnpicklingError as error:
+            # torch names the class that it has refused, as in "GLOBAL argparse.Namespace".
             if name := re.search(r"GLOBAL ([\w.]+)", str(error)):
                 raise make_unsafe_error(path, name[1]) from None
             raise

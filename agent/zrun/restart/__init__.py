@@ -44,8 +44,8 @@ def install(rank: "RankContext") -> None:
         script.start_callbacks.append(lambda _: when_imported("torch", partial(_arm_drill, rank)))
     script.start_callbacks.append(partial(sources.watch, rank))
     script.workers_have_stepped = hooks.workers_have_stepped
-    script.replace_error = hooks.refusal
-    script.error_callbacks.append(room.make_room)
+    script.replace_error = hooks.refusal  # for a restarted script that declines to train
+    script.error_callbacks.append(room.make_room)  # frees zrun's disk space if the script has run out of it
 
 
 def _arm_drill(rank: "RankContext", _torch: ModuleType) -> None:

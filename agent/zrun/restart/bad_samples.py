@@ -43,16 +43,16 @@ class BadSamples:
         self.guard = Guard("replacing bad samples", rank.warn)
         self._roles = LoaderRoles(rank)
         self._quarantined: dict[str, dict[int, BadSample]] = {}
-        """The bad samples, by their dataset's id (`source`), and then by index below any wrappers such as `Subset`."""
+        """The bad samples, by their dataset's name (`source`), and then by index below wrappers such as `Subset`."""
         for sample in samples_among(rank.settings.bad_samples):
             self._quarantined.setdefault(sample.source, {})[sample.index] = sample
         self._spares: dict[str, int] = {}
-        """By source, a readable sample. It is reported with a bad one, to replace it in a batch that has no other."""
+        """By dataset, a readable sample. Reported with a bad one, it is the substitute in a batch with no good one."""
 
     def _is_active(self) -> bool:
         if self._training.source is StepSource.SESSION:
             self.guard.disabled = True  # a Session stays in charge for good, so later reads need not ask
-        return not (self._rank.is_forked_child or self.guard.disabled)  # `is_forked_child` is set in a fork of the rank
+        return not (self._rank.is_forked_child or self.guard.disabled)
 
     def create_loader(self, loader: Any, /, *_: Any, **__: Any) -> Observation:
         """Observe `DataLoader.__init__`, which runs at the `yield`, and register the new loader."""
@@ -65,7 +65,7 @@ class BadSamples:
 
     def request(self, iterator: Any, record: PassRecord, indices: Any) -> Any:
         """Return the indices to load in the place of the sampler's."""
-        if record.is_stream or not self._is_active():
+        if record.is_stream or not self._is_active():  # a stream has no indices to exchange
             return indices
         if (evidence := record.listener_data.get(PassEvidence)) is None:
             evidence = self._roles.begin_pass(iterator)
@@ -134,8 +134,8 @@ class BadSamples:
             if (index := samples.index_of(raised)) is not None:
                 samples.attach_read(raised, describe(index, batch, is_fatal=is_fatal))
 
-        # The script may still catch the error. If it does not, `defer_until_fatal` has `attach` called again, now as fatal. The
-        # sample's index may have been found only by then.
+        # The script may still catch the error. If it does not, `defer_until_fatal` has `attach` called again, now as
+        # fatal. The sample's index may have been found only by then.
         attach(error, is_fatal=False)
         samples.defer_until_fatal(error, attach)
 

@@ -19,7 +19,7 @@ class Parts:
     The parts are dealt out to the ranks in turn. `consensus` carries one value per rank at a time, so an exchange may
     take several rounds. With 5 parts and 2 ranks:
 
-                 `own_parts`      round 0   round 1   round 2
+                 own_parts  round 0   round 1   round 2
         rank 0   0, 2, 4    part 0    part 2    part 4
         rank 1   1, 3       part 1    part 3    None
     """
@@ -32,7 +32,7 @@ class Parts:
         """The first part of each round."""
 
     def collect(self, values: Sequence[Any]) -> list[Any]:
-        """Send `values`, one for each of this rank's `own_parts` parts. On rank 0, return the values of all parts.
+        """Send `values`, one for each of `own_parts`. On rank 0, return the values of all parts.
 
         The other ranks get a list of None. Equal values of one round arrive as the same object.
         """
@@ -42,7 +42,7 @@ class Parts:
         return collected[: self.count]
 
     def compute_and_scatter(self, plan: Callable[[], Sequence[Any]]) -> list[Any]:
-        """Call `plan` on rank 0, which gives an answer for every part. Return the answers for this rank's `own_parts` parts.
+        """Call `plan` on rank 0, which gives an answer for every part. Return the answers for `own_parts`.
 
         If `plan` raises, every rank raises CheckpointError.
         """

@@ -76,15 +76,15 @@ def _has_finished(error: BaseException) -> bool:
 def _find_zruns_error(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
     """Return the error to report in place of the script's outcome, if any.
 
-    A restarted script may decline to train, for example because its output folder exists. `replace_error` then returns an
-    error that has zrun remove the obstacle and start the script again.
+    A restarted script may decline to train, for example because its output folder exists. `replace_error` then returns
+    an error that has zrun remove the obstacle and start the script again.
     """
     if _has_finished(error):
         return script_hooks_of(rank).replace_error(error)
     if errors_report.is_failure(error):
         # The host has an error for a command that has failed after it ran a launcher, and so must not be restarted.
         return host.failure() or script_hooks_of(rank).replace_error(error)
-    return None
+    return None  # the agent has ended the rank
 
 
 def _report_exit(rank: RankContext, error: BaseException) -> None:

@@ -12,7 +12,7 @@ resume.json is the launching command's request to the coordinator. Its keys are 
     spec         the job's fields, if they have changed
     step         the step to roll back to
     relaunched   the run had no final verdict, so it seems to have been interrupted
-    fenced       the name of a system that has killed all of the job's earlier processes
+    fenced       the name of a system, such as a scheduler, that has killed all of the job's earlier processes
 """
 
 import asyncio
@@ -147,7 +147,7 @@ _TRAINING_POLL_S: Final = 0.1
 
 async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     """Wait for the job to finish, shut its agents down, wait `linger_s` for clients and return the job id."""
-    over_at_start = not cluster.unfinished_jobs  # `unfinished_jobs` has the unfinished jobs
+    over_at_start = not cluster.unfinished_jobs
     while not (cluster.jobs and all(job.state.has_ended for job in cluster.jobs.values())):  # noqa: ASYNC110
         await asyncio.sleep(_TRAINING_POLL_S)
 
@@ -159,7 +159,6 @@ async def close_when_over(cluster: Cluster, linger_s: float) -> str:
     await asyncio.to_thread(cluster.file_writer.drain, RELEASE_S)
 
     # If the job ended under an earlier coordinator, its agents may still wait to be released. Let them reconnect first.
-    # A *link* is the connection of one agent.
     if over_at_start and (attempt := job.state.latest_attempt) is not None:
         await _wait_until(
             RELEASE_S, lambda: sum(link.report_count > 0 for link in cluster.agent_links.values()) >= len(attempt.nodes)

@@ -34,7 +34,7 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
         return
     job.watchdog_state.accounts_read_at = now
 
-    stride = -(-len(current.nodes) // SAMPLED_NODES)  # rounded up
+    stride = -(-len(current.nodes) // SAMPLED_NODES)  # rounded up: of 20 nodes, every third is sampled
     sampled = current.nodes[::stride]
     accounts: dict[int, Account] = {}
     loader = None
@@ -42,7 +42,7 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
         node_entry = cluster.node_table.nodes.get(name)
         report = node_entry.job(job.id) if node_entry is not None else None
         if report is None or report.attempt != current.number:
-            return
+            return  # wait for this node's report, so that each check covers the same ranks
         accounts |= unpack_accounts(report.accounts)
         loader = loader or report.loader
     if not accounts:
@@ -52,6 +52,7 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     report_findings(cluster, job, current.number, watch.look(accounts, loader, current.protection))
     if watch.last_interval_account is not None and watch.last_interval_account.total_s > 0:
         job.chart_series.add_time(now, current.number, watch.last_interval_account)
+    # After a lasting change of speed, the earlier steps say nothing about those to come.
     job.chart_series.speed_meter.measure_from(watch.steady_since)
 
 
@@ -66,7 +67,6 @@ def check_stragglers(
     current = job.state.latest_attempt
     assert current is not None
     straggler_detector = job.watchdog_state.straggler_detector
-    # The hang detector, `job.watchdog_state.hang_detector`, knows which pipeline stages each rank runs.
     straggler_detector.pipeline_stages = (
         job.watchdog_state.hang_detector.pipeline_stages if job.watchdog_state.hang_detector else {}
     )
@@ -83,6 +83,7 @@ def check_stragglers(
         job.run_files.append_remark(cluster.pipeline.committed_n, "straggler", **straggler.to_dict())
     report_findings(cluster, job, current.number, straggler_detector.findings(now))
 
+    # The job may ask to replace a node that stays slow. Tell its state machine when the set of such nodes changes.
     if (for_s := job.spec.watchdog.replace_straggler_s) is not None:
         persistent = straggler_detector.track_persistently_slow_nodes(now, for_s)
         if persistent.keys() != current.slow.keys():

@@ -152,6 +152,7 @@ FOREIGN: Final = frozenset(
         "ALPS_APP_PE",
     }
 )
+"""Rank, size and binding variables of other launchers, which would contradict zrun's."""
 FOREIGN_PREFIXES: Final = (
     "SLURM_CPU_BIND",
     "SLURM_MEM_BIND",
@@ -166,7 +167,7 @@ FOREIGN_PREFIXES: Final = (
     "FLUX_TASK_",
     "PALS_",
 )
-"""Rank, size and binding variables of other launchers, which would contradict zrun's."""
+"""The prefixes of more such variables."""
 _MPI: Final = ("OMPI_", "PMIX_", "PRTE_")
 """Under an MPI launcher these describe the process that it started. Otherwise they are the user's settings."""
 _MPI_RANKS: Final = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK")
@@ -290,7 +291,7 @@ def without_launcher_variables(
     Pass `asked` if the job has explicitly asked for these variables. MPI's tuning options are then kept.
     """
     foreign_prefixes: tuple[str, ...] = FOREIGN_PREFIXES
-    if any(name in environment for name in _MPI_RANKS):
+    if any(name in environment for name in _MPI_RANKS):  # zrun was started by an MPI launcher, such as mpirun
         foreign_prefixes += _MPI
 
     dropped = set()

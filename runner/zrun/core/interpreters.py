@@ -58,9 +58,9 @@ def active_python(path: str | None = None, workdir: str = ".") -> str:
 
 
 def _behind_shim(python: Path, workdir: str) -> str:
-    """Return the interpreter that a shim of pyenv or asdf runs, or `python` itself if it is no such shim.
+    """Return the interpreter that a wrapper script of pyenv or asdf runs, or else `python` itself.
 
-    The shim chooses again at each start, by variables that a later shell may lack.
+    The wrapper chooses again at each start, by variables such as PYENV_VERSION, which a later shell may lack.
     """
     if python.parent.name == "shims":
         with suppress(OSError, subprocess.SubprocessError):
@@ -68,5 +68,6 @@ def _behind_shim(python: Path, workdir: str) -> str:
             process = subprocess.run(
                 command, cwd=workdir, stdin=subprocess.DEVNULL, capture_output=True, timeout=_SHIM_WITHIN_S, check=True
             )
+            # Take the last line, because the wrapper may have printed something first.
             return os.fsdecode(process.stdout.strip().rpartition(b"\n")[2]) or str(python)
     return str(python)

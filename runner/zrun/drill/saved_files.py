@@ -27,6 +27,7 @@ class SavedFiles:
 
     def __init__(self, result: RunResult, aside: Path) -> None:
         files = (path for path in copies.tree(aside) if path.is_file() and not path.is_symlink())
+        # The script's /work/out/model.pt is now at ASIDE/work/out/model.pt.
         digests = {"/" / path.relative_to(aside): digest_tensors(path) for path in files}
         self.tensors = {path: tensors for path, tensors in digests.items() if tensors}
 
@@ -43,6 +44,7 @@ class SavedFiles:
 def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | None = None) -> Check:
     """Compare the files that both runs wrote last in the same step, except those that differ in a `control` run too."""
     check = Check(why_not=_NONE_SAVED)
+    # What cannot be compared is no difference, but the result lists it. `^` gives the files that only one run has.
     left_out = first.unread | second.unread | (first.tensors.keys() ^ second.tensors.keys())
     for path in sorted(first.tensors.keys() & second.tensors.keys()):
         steps = {run.steps[path] for run in (first, second) if path in run.steps}

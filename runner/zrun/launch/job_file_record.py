@@ -1,8 +1,8 @@
 """Reads and writes job-file.json, which records the arguments and variables with which a job file was last launched.
 
 `zrun launch job.yaml -- --lr 0.1` and `zrun launch job.yaml -- --lr 0.2` use one file, but must not continue each
-other's runs. job_file.py compares these records to keep them apart. The additions are kept as an Identity, whose
-comparison ignores what changes by itself, such as a port.
+other's runs. job_file.py compares these records to keep them apart. What a launch adds to the file is kept as an
+Identity, whose comparison ignores what changes by itself, such as a port.
 """
 
 import time

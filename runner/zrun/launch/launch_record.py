@@ -32,7 +32,7 @@ class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         number: How many launches the command had made before this one. That may change when the command is run again.
         caller: The command's settings, words and variables, as digests salted with the run's id. None in format 1.
-        variables: The variables that the command and its launcher had set for the ranks, or with None, had unset.
+        variables: The variables that the command and its launcher had set for the ranks. None marks an unset one.
         withheld: The names of the variables that are left out, because they look like credentials.
         saved: The paths of the launch's checkpoints and its framework's output. None until the launch has succeeded.
         results: By path, the size and a digest of each other file that its ranks had written when it succeeded.

@@ -67,7 +67,10 @@ def sbatch_arguments(spec: JobSpec) -> list[str]:
 
 
 def conflicts_with_environment(spec: JobSpec, flags: Flags) -> Iterator[str]:
-    """Warn of each variable, such as SBATCH_PARTITION, that would override an `#SBATCH` line from the job file."""
+    """Warn of each variable, such as SBATCH_PARTITION, that would override an `#SBATCH` line from the job file.
+
+    `flags` are the options in effect, which may differ from the job file's.
+    """
     variable_by_option = {option: name for name, option in VARIABLES.items()}
     for option, value in job_options(spec).items():
         if not value or flags.get(option) != value:  # it takes no value, or is not in effect anyway

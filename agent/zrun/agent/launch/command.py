@@ -93,7 +93,8 @@ def describe_command(spec: JobSpec, plan: LaunchPlan, folder: RunFolder, job: st
         context.options[NOTIFYING_JOB] = job
 
     if plan.nnodes > 1:
-        # The nodes of a launch need one token, but may share no file system. So each derives it from the plan's key.
+        # The nodes of a launch need one token, but may share no file system. So each derives it from the secret key
+        # that the coordinator has sent to them all.
         context.own_variables[env.TOKEN] = hashlib.sha256(f"launches {plan.key}".encode()).hexdigest()
     if not spec.once_per_node and (spec.placement.spares or spec.nodes_min < spec.nodes_max):
         warning = "placement.spares and a range of nodes do not apply to this launch, which keeps its nodes"

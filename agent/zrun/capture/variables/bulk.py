@@ -43,7 +43,7 @@ def estimate_walk_cost(value: Any, depth: int = 3) -> float:
     """Estimate the time to walk a value, in units of the time for one number.
 
     256 characters count as one more unit, and so does each KiB of a tensor that is no parameter. A container is judged
-    by its first three items: a list of 1,000 pairs of numbers weighs 10 + 1,000 * (10 + 2).
+    by its first three items: a list of 1,000 pairs of numbers costs 10 + 1,000 * (10 + 2).
     """
     kind = type(value)
     if kind in digests.SCALARS:
@@ -91,6 +91,7 @@ def as_data(value: Any, depth: int = _MAX_DEPTH) -> Any:
     kind = type(value)
     if kind in digests.SCALARS:
         return value
+    # Nesting this deep suggests a cycle. A model has state that a digest would miss, such as its gradients.
     if not depth or issubclass(kind, (torch.nn.Module, torch.nn.Parameter)):
         raise NotDataError
 

@@ -150,6 +150,7 @@ class Resumable:
         self._at_step_start = True
         self._track(lambda steps: steps.on_step_end(self.step))
         last = total is not None and self.step >= total
+        # After the last step, finish normally even if a stop was requested.
         requested_by_zrun = not last and self._sealed.is_requested()
         due = self._every is not None and self.step % self._every == 0
         if requested_by_zrun or due or self._requested_by_script:
@@ -163,6 +164,7 @@ class Resumable:
         folder = self._folders.make_way_for(self.step)
         self._accelerator.save_state(str(folder))
 
+        # A loader without a length gives no sign that this batch was the epoch's last.
         is_epoch_done = self._batches_done >= (length_of(loader) or math.inf)
         position = [self.epoch + 1, 0] if is_epoch_done else [self.epoch, self._batches_done]
         self._sealed.seal_and_report(

@@ -77,6 +77,7 @@ class ZrunCallback(train_call.ResumingCallback):
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def __reduce__(self) -> Any:
+        """Pickle or copy as a new callback, without the trainer."""
         return type(self), ()
 
     # Resume
@@ -114,6 +115,7 @@ class ZrunCallback(train_call.ResumingCallback):
         """Choose among the job's checkpoints and the script's `resume_from_checkpoint`, the `argument`. Collective."""
         # The ranks may have listed the directory at different times.
         argument = sealed.consensus.broadcast_from_rank_zero(argument)
+        # The script's own argument takes precedence over the job's setting.
         if argument is False or (sealed.context.settings.resume == "never" and not argument):
             return Selection(None)
 
@@ -183,6 +185,7 @@ class ZrunCallback(train_call.ResumingCallback):
         """Restore the loss accumulated since the last log line, so that the next line averages the same steps."""
         sealed = self._sealed
         per_rank = facts.get("ranks", [])
+        # With another number of ranks, or in transformers 4, that line averages only the steps since the resume.
         if sealed is None or len(per_rank) != sealed.world_size or not self._has_running_loss():
             return
         loss, last_logged_step = per_rank[sealed.rank]
@@ -214,6 +217,7 @@ class ZrunCallback(train_call.ResumingCallback):
         running_loss = None
         if self._has_running_loss():
             running_loss = [float(self._trainer._tr_loss), self._trainer._globalstep_last_logged]  # noqa: SLF001
+        # A save of only the model cannot be resumed from, so it gets no seal.
         writes_seal = args.should_save and not getattr(args, "save_only_model", False)
         self._sealed.seal_and_report(
             folder, state.global_step, running_loss, writer=writes_seal, started_at=self._save_started_at

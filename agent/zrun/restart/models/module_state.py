@@ -64,6 +64,7 @@ class NonPersistentBuffers:
             buffer = value
             if value is not None and not are_placed:
                 buffer = value.to(model.device if current is None else current.device)
+            # Copy in place if possible, so that other references to the buffer see the saved values too.
             if buffer is not None and current is not None and _can_fill(current, buffer):
                 current.detach().copy_(buffer)
             else:
@@ -77,7 +78,10 @@ def _can_fill(current: torch.Tensor, value: torch.Tensor) -> bool:
 
 
 def _buffers(model: ModuleIndex) -> dict[str, torch.Tensor | None]:
-    """Return the non-persistent buffers by name, except those that a checkpoint cannot hold, such as sparse ones."""
+    """Return the non-persistent buffers by name, except those that a checkpoint cannot hold, such as sparse ones.
+
+    A resume leaves those as the script has created them. The audit, which looks for unsaved state, watches them.
+    """
     buffers_by_name = {name: buffers.get(attribute) for name, (buffers, attribute) in model.non_persistent.items()}
     return {name: buffer for name, buffer in buffers_by_name.items() if is_tracked(buffer)}
 

@@ -5,10 +5,10 @@ A restart should get a full checkpoint, even if one of the others is newer.
 
 A `Save` is all the files that the ranks wrote between two steps. Lists of saves are oldest first. A save has:
 
-    state_files   the files with training state
-    holds         for each file whose content zrun saw, the flags Holds.WEIGHTS and Holds.OPTIMIZER
-    finished      whether the training went on after it, so that the fault cannot have cut it short
-    damaged       whether a state file was later replaced or removed
+    state_files        the files with training state
+    contents_by_file   for each file whose content zrun saw, the flags Holds.WEIGHTS and Holds.OPTIMIZER
+    finished           whether the training went on after it, so that the fault cannot have cut it short
+    has_lost_files     whether a state file was later replaced or removed
 """
 
 import re
@@ -61,7 +61,7 @@ class Checkpoint:
 
 def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     """Return the newest complete save among those that hold the most of the training."""
-    # A save may include more than its checkpoint. Drop the files that followed it, and with `narrow_to_checkpoint` unrelated folders.
+    # A save may include more than its checkpoint. Drop the files that followed it, and unrelated folders.
     saves = [narrow_to_checkpoint(without_trailing_files(save, saves), saves) for save in saves]
     usable = [save for save in reversed(saves) if save.state_files and not save.has_lost_files]
 
@@ -96,9 +96,8 @@ def without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
     contents_of_others = Holds(0)
     for path in save.state_files:
         if path not in trailing_files:
-            contents_of_others |= save.contents_by_file.get(
-                path, Holds.WEIGHTS
-            )  # a file that zrun has not seen may be weights
+            # A file whose content zrun has not seen may be weights.
+            contents_of_others |= save.contents_by_file.get(path, Holds.WEIGHTS)
     # Unless the other files are a full checkpoint, an intact trailing file may be needed. It may be an optimizer's
     # state that only some saves include. So leave out only the truncated ones.
     if contents_of_others != Holds.WEIGHTS | Holds.OPTIMIZER:

@@ -84,7 +84,7 @@ class StepRecorder:
         if name not in self._writers:
             self._writers[name] = StepWriter(self._run.step_records(self._attempt) / name, limit)
 
-        with suppress(OSError):  # a resume is then checked less
+        with suppress(OSError):  # as on a full disk; a restart then cannot compare this step
             if self._storage is None or os.getpid() != self._pid:  # a forked child lacks the thread
                 self._writers[name].write(line)
             else:

@@ -14,7 +14,15 @@ _STREAM: Final = (
 
 
 def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["samples", "shards", "sampler", "stream"]:
-    """Return the value for DataFacts.kind. Raises UsageError if the data position cannot be restored exactly."""
+    """Return the value for DataFacts.kind. Raises UsageError if the data position cannot be restored exactly.
+
+    The first kind that fits is taken:
+
+        sampler   a map-style dataset, in the order of the script's sampler
+        samples   a map-style dataset, in zrun's order
+        shards    a dataset with the methods `shards` and `read`
+        stream    a dataset with the method `stream`
+    """
     _refuse_split(dataset)
     has_getitem = _has_own(dataset, "__getitem__") and not isinstance(dataset, IterableDataset)
     is_map_style = has_getitem and hasattr(dataset, "__len__")
@@ -49,6 +57,7 @@ def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["sample
 
 def _refuse_split(dataset: Any) -> None:
     """Reject the result of Hugging Face's split_dataset_by_node(), because splitting it again would lose samples."""
+    # The script's dataset may wrap the split one, so look at its attributes too.
     for candidate in (dataset, *getattr(dataset, "__dict__", {}).values()):
         split = getattr(getattr(candidate, "_distributed", None), "world_size", 1)
         if isinstance(split, int) and split > 1:

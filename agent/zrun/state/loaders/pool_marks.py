@@ -46,10 +46,11 @@ class SkipPlan(NamedTuple):
 
 @dataclass
 class NextPass:
-    """What a resume asks of the next pass, or iteration, over a loader."""
+    """What a resume asks of the next pass over a loader, that is, of the next `iter(loader)`."""
 
     plan: SkipPlan | None = None
     only_starts_workers: bool = False
+    """The pass loads no batch. torch starts persistent workers only along with an iterator."""
     seed: int | None = None
     """Replaces torch's base seed for new workers."""
     stream_parts: list[dict[str, Any]] | None = None

@@ -44,7 +44,11 @@ class FrozenSaves:
         self._is_requested: Callable[[int], bool] = lambda _: False
 
     def treat_as_cache(self, may_store: Callable[[], bool], is_requested: Callable[[int], bool]) -> None:
-        """Call before `set_up`. `is_requested` returns whether the user has asked for a step's checkpoint."""
+        """Call before `set_up`.
+
+        `may_store` returns False once the disk has been full, so that no store is written. `is_requested` returns
+        whether the user has asked for a step's checkpoint.
+        """
         self._is_cache = True
         self._may_store = may_store
         self._is_requested = is_requested
@@ -81,11 +85,13 @@ class FrozenSaves:
         if frozen is None:
             return COMPLETE
         consensus = self._checkpoints.consensus
-        # The seconds until half of a stop's time is gone, or None if no stop is requested.
+        # Half of the seconds that remain until a stop's deadline, or None if no stop is requested.
         left_s = self._stops.halfway() - time.time() if self._stops.requested() else None
         if self._is_cache:
+            # A stop's save omits them, and so does any that the user has not asked for. Only rank 0 looks that up.
             omits = left_s is not None or (consensus.rank == 0 and not self._is_requested(step))
         else:
+            # Omit them only if a slow disk could not write them in time: 14 GB need 140 s.
             omits = left_s is not None and frozen.bytes > max(0.0, left_s) * _SLOW_BYTES_PER_S
         omits, left_s = consensus.broadcast_from_rank_zero([omits, left_s])
         return SavePlan(omits, None if left_s is None else time.time() + left_s)

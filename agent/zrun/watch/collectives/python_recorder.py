@@ -184,6 +184,7 @@ class Recorder:
             if self._pending and self._lock.acquire(blocking=False):
                 try:
                     self._leave(at_boundary=at_boundary)
+                    # The heartbeat holds only the latest collectives, but a hang may be in a much older one.
                     if self._pending and self._rank.heartbeat is not None:
                         self._rank.heartbeat.show_oldest(queue[0].sequence for queue in self._pending.values())
                 finally:

@@ -59,7 +59,7 @@ class Markers:
         if device is None:
             return
         stream = torch.accelerator.current_stream(device)
-        if is_capturing(stream):
+        if is_capturing(stream):  # the event would become a part of a CUDA graph, and could not be queried
             return
 
         # A full queue drops its oldest marker, whose event can be recorded again on the same device.

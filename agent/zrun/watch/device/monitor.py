@@ -42,7 +42,7 @@ class DeviceMonitor:
         rank = self._rank
         heartbeat = rank.heartbeat
         # The training thread polls between steps, with `at_boundary`. Act only when zrun's watcher thread polls,
-        # because that keeps running while the training thread hangs.
+        # because that keeps running while the training thread hangs. The device is None until its first collective.
         if at_boundary or heartbeat is None or (device := self._markers.device()) is None:
             return
 

@@ -33,7 +33,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:
     address = args[1]
-    if not isinstance(address, str):
+    if not isinstance(address, str):  # not a path, but (host, port), for example
         return
 
     directory = Path(address).parent

@@ -25,7 +25,10 @@ from zrun.watch.rank.loss_watch import LossWatch
 
 
 class BoundedMetrics:
-    """The latest value of each metric, for the status. Losses have priority, then the names that came first."""
+    """The latest value of each metric, for the status. The heartbeat has METRICS_MAX bytes for them.
+
+    Losses have priority, then the names that came first. What does not fit is still written to the metrics file.
+    """
 
     def __init__(self) -> None:
         self._values: dict[str, Any] = {}
@@ -98,6 +101,7 @@ class MetricRecorder:
             if not self._queued:  # another thread has written them
                 return
             first_queued_at, _, _ = self._queued[0]
+            # With `abs`, a clock that was set back does not hold up the reports.
             if older_than_s and abs(time.time() - first_queued_at) < older_than_s:
                 return
 

@@ -1,4 +1,4 @@
-"""Measures the time and peak memory of an attempt's first steps, and reports them once for comparison with a plan."""
+"""Measures the time and peak memory of an attempt's first steps, for comparison with `zrun plan`'s estimate."""
 
 from statistics import median
 from typing import Any
@@ -50,7 +50,7 @@ class FirstSteps:
         }
         facts: dict[str, Any] = {
             "steps": STEPS,
-            "step_s": median(self._durations[1:]),
+            "step_s": median(self._durations[1:]),  # the first step includes one-time work, such as compilation
             "peak_bytes": peak,
             "memory": kind,
             "rank": self._rank.rank,
@@ -67,9 +67,10 @@ class FirstSteps:
         """Return the kind of memory that the rank trains in, and its peak use in bytes."""
         if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
             return "cuda", torch.cuda.max_memory_allocated()
+        # VmHWM is the peak of the resident memory, VmRSS.
         return "process", max(0, _resident("VmHWM:") - self._before)
 
 
 def _resident(name: str) -> int:
     """Return a field of /proc/self/status in bytes, or 0 if it is missing."""
-    return read_number(PROC / "self/status", name) << 10
+    return read_number(PROC / "self/status", name) << 10  # from KiB

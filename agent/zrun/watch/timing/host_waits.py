@@ -29,7 +29,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     # A single rank waits for nobody, so its 0 is known without measuring.
     if rank.world_size == 1:
         rank.heartbeat.time_keeper.measured_wait_flags |= SEES_WAITS
-        if not env.get(env.COMMAND):  # a command may add ranks
+        if not env.get(env.COMMAND):  # under `zrun python train.py`, the script may yet spawn more ranks
             return
     rank.step_listeners.append(HostWaits(patches, rank, rank.heartbeat).listener)
 
@@ -60,6 +60,7 @@ class HostWaits:
         self._rank.step_listeners.remove(self.listener)
         self._time.measured_wait_flags &= ~SEES_WAITS  # it was set if this rank began alone
         self._thread = threading.get_ident()
+        # A collective on a GPU is only enqueued, so the host's calls would not show the wait.
         if recorder.collective_device() is None:
             self._patches.around("distributed.Work.wait", self._timed)
             self._patches.around("distributed._broadcast_coalesced", self._timed)

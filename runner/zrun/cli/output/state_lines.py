@@ -155,7 +155,7 @@ class StateLines:
         elif awaits_exits or state == previous_state == JobState.RECOVERING or _starts_again(status):
             # These are the routine stages between the cause and the resume.
             self._held_stage = _Stage(now, state, rest_of_reason) if rest_of_reason else None
-        elif rest_of_reason or state != previous_state:
+        elif rest_of_reason or state != previous_state:  # otherwise the line would say nothing new
             self._print_state(state, rest_of_reason)
 
     def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:
@@ -193,6 +193,7 @@ class StateLines:
         previous_attempt = self._last_attempt
         self._last_attempt = status["attempt"]
         for incident in status["incidents"]:
+            # If the last poll saw attempt 2 and this one sees 4, the incidents of attempts 2 and 3 may be news.
             missed = previous_attempt is not None and previous_attempt <= incident["attempt"] < self._last_attempt
             if missed and not incident["suspicion"] and self._is_new_cause(incident):
                 self._print_state(JobState.RECOVERING, incident["headline"])
@@ -209,7 +210,10 @@ class StateLines:
 
 
 def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:
-    """Whether a fault awaits its decision in an attempt that got no further than the earlier ones."""
+    """Whether a fault awaits its decision in an attempt that got no further than the earlier ones.
+
+    The job may then fail for good, as after a bug in its first step, and a RECOVERING line would mislead.
+    """
     reached = [attempt["completed_step"] or 0 for attempt in status["attempts"]]
     got_further = bool(reached) and reached[-1] > max(reached[:-1], default=0)
     undecided = incident["open"] and not incident["decision"]

@@ -56,7 +56,7 @@ class Admission:
 
         if token.startswith(NODE_PREFIX) and not token.startswith(_credential_prefix(hello.node) + "."):
             raise ProtocolError(f"this credential is not for a node called {hello.node!r}; {HINT}")
-        return ""
+        return ""  # the agent has this node's credential or the coordinator's token, and needs no other
 
 
 def may_act_for(token: str, node: str) -> bool:

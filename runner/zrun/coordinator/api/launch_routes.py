@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 CATCHABLE_SIGNALS: Final = frozenset(name.removeprefix("SIG") for name in Signals.__members__) - {"KILL", "STOP"}
 _PATH: Final = re.compile(r"/api/jobs/(?P<job>[^/]+)(?:/(?P<what>stop|preempt|save))?")
 _LONGEST_BODY: Final = 99
+"""In bytes. A launch sends only bodies such as {"signal": "TERM"} or {"now": true}."""
 
 
 class _Body(msgspec.Struct, forbid_unknown_fields=True):
@@ -103,9 +104,9 @@ async def _execute(commands: Commands, request: Request, record: JobRecord, what
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
     if body.now is not msgspec.UNSET and what != "stop":
-        return None
+        return None  # only a stop can be immediate
     if body.signal is not None and (body.signal not in CATCHABLE_SIGNALS or what == "save"):
-        return None
+        return None  # the signal must be one that a script can handle, and a save takes none
 
     options = {"signal": body.signal} if body.signal else {}
     what = "stop_now" if body.now is True else what

@@ -160,7 +160,7 @@ class WatchdogState:
         first, so it starts from nothing.
         """
         self.hang_detector = HangDetector(watchdog, attempt, None if group > 1 else self.learned_timings)
-        if group > 1:
+        if group > 1:  # `slowness_of` renews its detectors only for a new attempt
             self._slowness = None
         self.group = group
         self.attempt = attempt

@@ -113,6 +113,7 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
         if report.restore_s is not None:
             restores.append(report.restore_s)
 
+    # A negative or non-finite duration, as after a node's clock was set back, counts as unknown.
     since_restore_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
     has_all_restores = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)
     return max(restores) if has_all_restores else None, since_restore_s

@@ -84,6 +84,7 @@ class Failure:
     # What the rank was doing
     step: int | None = None
     batch: str | None = None
+    """The batch's id, such as `e0-s000061-…`."""
     phase: str | None = None
     collective: str | None = None
     """For example `all_reduce #17`, if the rank was inside one."""
@@ -175,7 +176,7 @@ class Failure:
     @property
     def batch_is_suspect(self) -> bool:
         """Whether the batch that the host was processing is a plausible cause."""
-        if self.growth is not None:
+        if self.growth is not None:  # after a leak, any batch might have been the one to reach the limit
             return False
         # A device error points to this batch only if no earlier step's kernels can have caused it.
         if self.device_error_steps is not None:

@@ -8,7 +8,8 @@ A record of several numbers has a *lock*, a counter that is odd while the record
 what it has read if the counter was odd, or has changed meanwhile. The *ring* holds the rank's latest collectives.
 
 Most constants below are the offsets of fields, and their docstrings describe what is stored there. A record of several
-numbers may have two constants: a Struct such as BATCH for its format, and BATCH_AT for its offset. The regions are:
+numbers may have two constants: a Struct such as BATCH for its format, and BATCH_AT for its offset. In the name of a
+single number, such as PROGRESS_AT, the suffix says instead that the field holds a time. The regions are:
 
        0    the header
       64    the rank's phase, step, batch and memory
@@ -146,6 +147,7 @@ RING: Final = struct.Struct("<QQddQIBBHQ")
 SLOT_LEFT_AT: Final = 24
 """The offset of `left at` within a slot."""
 MAX_MODULES: Final = 0xFFFF
+"""The largest value of a slot's `module`, which numbers the FSDP module that the collective belongs to."""
 assert RING.size <= SLOT_SIZE
 
 # The GPU's progress through the collectives

@@ -70,6 +70,7 @@ class Drill:
         return self.traces_dir / job / f"attempt-{attempt}.rank-{rank}{TRACE_SUFFIX}"
 
     def baseline_trace(self, rank: int) -> Path:
+        """Return the rank's trace from the first attempt of the undisturbed run."""
         return Path(self.baseline, self.trace_file(1, rank).name)
 
     @property

@@ -187,7 +187,7 @@ class ObjectStore:
         try:
             yield file
         finally:
-            file.discard()
+            file.discard()  # in case the caller has not completed the upload
 
     @contextlib.contextmanager
     def open_checkpoint(self, folder: StoragePath, sizes: Mapping[str, int] | None = None) -> Iterator[OpenFolder]:

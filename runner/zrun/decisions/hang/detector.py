@@ -36,8 +36,8 @@ _RESUME_SETTLE_S: Final = 1.5
 class HangDetector:
     """The hang detector of one attempt. It names suspects; the job state machine decides whether to end them.
 
-    The coordinator calls `check_ranks` several times a second with every rank's latest report. The detector reads nothing
-    else, not even a clock, and returns an event only when its state changes.
+    The coordinator calls `check_ranks` several times a second with every rank's latest report. The detector reads
+    nothing else, not even a clock, and returns an event only when its state changes.
 
     States::
 
@@ -47,7 +47,7 @@ class HangDetector:
         either ---- all stopped ----> suspended       Suspended, after any suspicion is withdrawn
         suspended -- a rank runs ---> calm            Suspended(stopped=False), and every rank's timer starts over
 
-    At most one suspicion stands. Progress withdraws it; a check that no longer finds it does not.
+    At most one suspicion is active. Progress withdraws it; a check that no longer finds it does not.
 
     Nothing here is journaled: a restarted coordinator creates a new detector, and clears its predecessor's suspicion
     unless the new one confirms it (coordinator/watchdog.py).
@@ -194,7 +194,7 @@ class HangDetector:
     def _report(
         self, suspicion: Suspicion | None, live_ranks: Mapping[int, ObservedRank], now: float
     ) -> list[Suspected | Suspended]:
-        """Withdraw the standing suspicion after progress, and report the new one if it adds anything."""
+        """Withdraw the active suspicion after progress, and report the new one if it adds anything."""
         events: list[Suspected | Suspended] = []
         if self._suspicion is not None and self._suspicion.has_progressed(live_ranks):
             events.append(self._withdraw(now))
@@ -205,7 +205,7 @@ class HangDetector:
         return events
 
     def _withdraw(self, now: float) -> Suspected:
-        """Drop the standing suspicion, learn how long the pause was, and return the event that clears it."""
+        """Drop the active suspicion, learn how long the pause was, and return the event that clears it."""
         assert self._suspicion is not None
         event = self._suspicion.event
         self._suspicion = None
@@ -272,7 +272,7 @@ class HangDetector:
         if self._suspicion is not None or self._suspended or not self._first_step or self.is_warming_up(step):
             return False
         if quiet_s >= self.limits.of(Phase.STEP).seconds / 2:
-            return False
+            return False  # a rank is halfway to its timeout, so a hang may have begun
 
         # `step_s` is the duration of the step before `step`. Learn it once, unless that step had a debugger prompt.
         if step > max(self._learned_step, self._observer.debugged_step + 1):

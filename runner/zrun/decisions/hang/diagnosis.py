@@ -20,22 +20,21 @@ _INDIVIDUAL_EVIDENCE: Final = {"not-arrived", "behind", "slow", "stopped", "node
 class ObservedRank:
     """One live rank as observed in the current check.
 
-    `is_in_collective`, `awaits_peers` and `awaits_peers_or_device` say that it appears to wait, and each includes the one before. They hold for
-    an asynchronous collective too, during which the script runs on. Only `is_certainly_blocked` rules that out.
+    `is_in_collective`, `awaits_peers` and `awaits_peers_or_device` say that it appears to wait, and each includes the
+    one before. They hold for an asynchronous collective too, during which the script runs on. Only
+    `is_certainly_blocked` rules that out.
     """
 
     row: RankRow
-    """Its latest heartbeat, in which `collectives_entered` counts the collectives that it has entered."""
+    """Its latest heartbeat."""
     node: str
     no_progress_s: float
     """Seconds since its last progress, excluding time in which it was stopped or not observable."""
     limit: Limit
     custom_phase_name: str = ""
-    """The name of its custom phase, if it is in one."""
     group_positions: Sequence[GroupPosition] = ()
     """Its position in each process group, most recent last; empty until its agent reports them."""
     pipeline_stages: Sequence[int] = ()
-    """The pipeline stages that it runs."""
 
     @property
     def rank(self) -> int:
@@ -73,7 +72,6 @@ class ObservedRank:
 
     @property
     def records_collectives(self) -> bool:
-        """Whether its collectives are recorded."""
         return RowFlag.RECORDER in self.row.flags
 
     @property
@@ -129,7 +127,7 @@ class Diagnosis:
 
     @property
     def ambiguous(self) -> bool:
-        """The culprits are only candidates."""
+        """Whether the culprits are only candidates, as when all ranks are stalled in the same collective."""
         return len(self.culprits) > 1 and self.kind not in _INDIVIDUAL_EVIDENCE
 
     @property

@@ -27,7 +27,7 @@ from zrun.decisions.root_cause.classify import mentions_disk_full
 def record_step(attempt: AttemptRecord, step: int) -> None:
     """Record that every rank of the attempt has completed `step`."""
     attempt.completed = max(attempt.completed, step)
-    attempt.last_step = max(attempt.last_step or 0, step) or None
+    attempt.last_step = max(attempt.last_step or 0, step) or None  # it stays None until there is a step
 
 
 def handle_progress(context: EventContext, event: ProgressVerified) -> None:

@@ -47,7 +47,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         job.resume_risks.append(event.risk)
 
     if attempt is None or attempt.number != event.attempt:
-        return
+        return  # a late report of an earlier attempt must not end the current one
 
     if event.risk.code == NOT_RESUMED:
         attempt.ignored_checkpoint = True
@@ -60,6 +60,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     why = _FATAL.get(event.risk.code)
     if context.spec.checkpoint.strict:
         why = "a resume risk was reported and checkpoint.strict is set"
+    # Several ranks may report the risk. Only the first ends the job, and only while the attempt may have processes.
     if why and job.stage in ACTIVE_STAGES and attempt.fatal_risk is None:
         attempt.fatal_risk = event.risk
         abort(context, why)

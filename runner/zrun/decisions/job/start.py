@@ -36,7 +36,7 @@ def try_to_start(context: EventContext) -> None:
     """In WAITING or RETRYING, start the next attempt or report what it is waiting for."""
     job = context.job
     if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
-        return
+        return  # the delay before a restart, or a health check of the nodes, is not over yet
 
     # Attempts must not overlap. Wait for the nodes that report running workers, and then for those of the last
     # attempt that may still have some. That attempt is `down` once none can.
@@ -51,6 +51,7 @@ def try_to_start(context: EventContext) -> None:
     # The range of nodes narrows to a single size if the job's saved work loads only at that size.
     placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), previous_nodes, job.spares)
     if not placement.nodes:
+        # Waiting is pointless if every node has announced its end, as when the whole allocation is preempted.
         if job.stage is Stage.RETRYING and all(member.leaving_in_s is not None for member in members(job)):
             _end_as_preempted(context, previous_nodes)
         else:
@@ -103,7 +104,8 @@ def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
     first attempt waits briefly, but a restart does not.
     """
     job = context.job
-    # A launch that takes over an unfinished job waits too, while some nodes of the old attempt have not reported.
+    # The user may launch an interrupted job again. That looks like a restart, but its agents are joining anew, so it
+    # waits too while some nodes of the old attempt have not reported.
     is_relaunch = (
         job.policy >= Policy.V7 and job.latest_attempt is not None and bool(job.latest_attempt.missing_since_launch)
     )

@@ -50,7 +50,6 @@ class RetentionDecision:
     """Whether to keep a checkpoint, and why."""
 
     checkpoint_info: CheckpointInfo
-    """The checkpoint in question."""
     keep: bool
     reason: str
     has_added_files: bool = False
@@ -96,7 +95,7 @@ def apply_policy(
 
         state = SavedState(
             checkpoint.step,
-            # `read_error` is a read error that may pass, so the checkpoint may well be intact.
+            # A read error, such as a timeout, may be transient, so the checkpoint may well be intact.
             is_readable=checkpoint.read_error is None,
             is_being_read=checkpoint.step in needed.being_read,
             is_pinned=checkpoint.step in needed.pinned,

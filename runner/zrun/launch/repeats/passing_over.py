@@ -31,6 +31,7 @@ class PassRules:
         """Whether this command continues the one that made the earlier launch, as opposed to starting over."""
         slurm = self.matcher.slurm
         previous_slurm = runs.read_slurm_job(last.folder)
+        # Slurm repeats a requeued command word for word, so even its `--fresh` is no request to start over again.
         if slurm is not None and previous_slurm is not None and slurm.requeued_since(previous_slurm):
             return True
 
@@ -55,7 +56,7 @@ class PassRules:
         # `has_moved` means that the results would now be looked for elsewhere, as in a new temporary folder.
         if record is None or differences is None or (differences.has_moved and not resumes_after_success):
             return "it now names another place"
-        if record.has_twin:
+        if record.has_twin:  # two runs match equally well, and nothing says which of them is this launch's
             return "its command made this very launch several times"
         # This launch may read what an earlier one saves. A launch notes "trained" when it has saved new files.
         if self.command_folder.notes("trained") or (resumes_after_success and self._follows_newer_results(last)):
@@ -72,7 +73,8 @@ class PassRules:
     def find_overwritten(self, lost: list[str]) -> str:
         """Name a result file that this command has overwritten, as a reason to run the launch again.
 
-        A command that truncates a table of results expects each launch to add its row.
+        The `lost` files no longer hold what the launch wrote to them. A command that begins by truncating results.csv
+        expects each launch to add its row again.
         """
         for file in lost:
             with suppress(OSError):

@@ -64,9 +64,8 @@ def start_supervisor(folder: RunFolder, parent_run: RunFolder | None = None) -> 
 
     old_address = read_address(folder)
     port = (urlsplit(old_address).port or 0) if old_address else 0  # a resumed run keeps its port if it can
-    folder.coordinator_address_file.unlink(
-        missing_ok=True
-    )  # or the old address would pass for that of the new coordinator
+    # The old address would pass for that of the new coordinator.
+    folder.coordinator_address_file.unlink(missing_ok=True)
 
     # A guest must have the default backend, which is one local agent. It must also have no *offer*: extra descriptors
     # of the command, as in `3<data`. Only a supervisor process can pass those on to the rank.
@@ -140,7 +139,7 @@ def explain_failure(folder: RunFolder) -> str:
     failure_reason = supervisor["failed"]
     program = supervisor["failed_program"] or "coordinator"
     lines = last_lines(log_path(folder, program), 8)
-    if not failure_reason and not lines:
+    if not failure_reason and not lines:  # the supervisor may have died before it started anything
         program = "supervisor"
         lines = last_lines(folder.supervisor_log, 8)
     text = failure_reason or "the supervisor ended before the coordinator answered"

@@ -73,9 +73,10 @@ FOREIGN: Final = _read(_TABLE)
 
 
 def unknown_field(name: Scalar, block: str, own: tuple[str, ...], problems: Problems) -> None:
-    """Report an unknown field, with a suggestion if there is one."""
+    """Report an unknown field, with a suggestion if there is one. `block` is such as "restart", or "" at the top."""
     field_path = f"{block}.{name.text}" if block else name.text
     suggestion = suggest_field(name.text, own, problems.paths)
+    # A name like `slurm.constraint` that is no typo is probably an option of sbatch for which zrun has no field.
     if block == "slurm" and not suggestion.startswith(("did you mean", "this field is from Slurm")):
         suggestion = "any other option of sbatch goes in slurm.options, as --NAME=VALUE"
     expected = "" if suggestion else f"one of {', '.join(own)}"
@@ -87,7 +88,7 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
 
     `own` are the valid names in the same block, and `paths` the dotted names of all fields of a job.
     """
-    if len(text) > 64:
+    if len(text) > 64:  # far longer than any field, and slow to compare
         return ""
     if text == "<<":
         return "merge keys are not part of YAML 1.2; write the fields out"
@@ -101,6 +102,7 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
     foreign = FOREIGN.get(name.lower())
     if foreign and foreign[0] != "other":
         return _suggest_equivalent(foreign, name)
+    # Against a common name, a distant typo wins too: a similar field of this block is the likelier meaning.
     near = difflib.get_close_matches(name.lower(), own, n=1, cutoff=0.6 if foreign else 0.8)
     if near:
         return f"did you mean {near[0]}?"

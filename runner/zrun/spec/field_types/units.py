@@ -165,6 +165,7 @@ def size_bytes(text: str) -> int:
 
 def show_size(value: int) -> str:
     """The shortest exact form: 8589934592 -> `8GiB`."""
+    # `KB` is only another spelling of `kB`. Every unit divides zero, which is shown as `0B`.
     units = [unit for unit in _BYTES if unit != "KB" and value and value % _BYTES[unit] == 0]
     return min((f"{value // _BYTES[unit]}{unit}" for unit in units), key=len, default=f"{value}B")
 
@@ -173,6 +174,7 @@ def steps(text: str) -> int:
     """`500`, `500 steps` or `0.5k iterations` -> 500."""
     if "epoch" in text.lower():
         raise Wrong(f"{quoted(text)}: the length of an epoch is not known in advance", "give it in steps: 500 steps")
+    # If the text is only a unit, such as `steps`, the error quotes that instead of an empty string.
     count = parse_integer(_STEP_UNIT.sub("", text).strip() or text)
     if count < 1:
         raise Wrong(f"{quoted(text)}: the interval must be at least one step", "1 steps")

@@ -2,7 +2,8 @@
 
 A callable may keep state in its closure, its defaults or a cache. Its description is a `View(kind, shape, content)`. A
 resume restores into a live value only if that has the saved kind and shape. The view's `keys`, `items` and `members`
-are the values that the callable holds, which are viewed in turn. A value of the kind FIXED cannot be made by a resume.
+are the values that the callable holds, which are viewed in turn. A resume cannot create a value of the kind FIXED, such
+as a built-in method, so the restarted script must have made it.
 """
 
 import functools

@@ -139,7 +139,7 @@ class ResumeMachine:
         """Refuse or accept that the script trains from the beginning, although it had a checkpoint."""
         self.has_started_over = True
 
-        # The rank that wrote the file acts for all. A rank that is about to save acts too, because it cannot wait.
+        # Leave it to the rank that wrote the file, unless this rank is about to save, and so cannot wait for that one.
         if not event.is_own_file and event.occasion is not DecisionPoint.SAVE:
             return []
         if event.occasion is DecisionPoint.END:  # the training is done, so it is too late to refuse it
