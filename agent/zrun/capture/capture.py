@@ -6,7 +6,7 @@ there, so zrun gets there with `sys.settrace`:
 
     for epoch in range(epochs):     # the nest's `levels[0]`
         for batch in loader:        # the step loop, `levels[-1]`
-            loss = model(batch)     # 2. Before this line, the tracer calls `_arrived`, which saves.
+            loss = model(batch)     # 2. Before this line, the tracer calls `_on_trace_end`, which saves.
             loss.backward()
             optimizer.step()        # 1. This calls `_step_counted`, which arms the tracer if a save is due.
 
@@ -89,7 +89,7 @@ class Capture:
         self._training = training_of(rank)
         self._guard = Guard.with_error_handler(self._fail)
         """Passes an exception in its `with` block to `_fail`, so that the script does not see it."""
-        self._tracer = Tracer(self._arrived, self._raised)
+        self._tracer = Tracer(self._on_trace_end, self._on_loop_raised)
 
         self._stage = _CaptureStage.SEARCHING
         self._search = NestSearch(rank, self.passes)
@@ -131,7 +131,7 @@ class Capture:
         self._captured = CapturedLoop(self.rank, self.tracker, self._guard, nest, state)
 
     def on_all_ranks(self, own: bool) -> bool:
-        """Return whether the condition holds on every rank. Collective."""
+        """Return whether `own`, this rank's answer, is true on every rank. Collective."""
         return not self.rank.part(StateSequence).open().on_any_rank(not own)
 
     # The hooks
@@ -183,7 +183,7 @@ class Capture:
                 return  # the search needs another step, or has ended without a nest
 
             self._trace_if_due(sys._getframe())  # noqa: SLF001 - documented
-            # During a trace, the step stays open until `_arrived`.
+            # During a trace, the step stays open until `_on_trace_end`.
             ends_now = not self._tracer.is_armed
         if ends_now:
             self._end_step()
@@ -211,7 +211,9 @@ class Capture:
             loop.prologue_write_watch.report()
         # Before the first safe point there is no saver, and a trace is needed to create it.
         is_due = loop.saver is None or loop.saver.is_due()
-        if self._tracer.is_armed or not is_due:
+        if self._tracer.is_armed:  # an earlier update of this pass has started the trace
+            return
+        if not is_due:
             return
 
         # This is None for an update outside the step loop, such as one for the last gradients of an epoch.
@@ -223,7 +225,7 @@ class Capture:
         if self.on_all_ranks(can_trace) and frame is not None:
             self._tracer.arm(frame, loop.nest.levels[-1].loop)
 
-    def _arrived(self, frame: FrameType | None, feeders: Feeders | None) -> None:
+    def _on_trace_end(self, frame: FrameType | None, feeders: Feeders | None) -> None:
         """End the step where the trace has ended. Both arguments are None if the step loop is over.
 
         `feeders` are the generators from which the loop has drawn its next item.
@@ -251,7 +253,7 @@ class Capture:
             # Every trace so far has ended without a safe point.
             raise RefusalError(f"the loop at {loop.nest.levels[-1].place} always ends after one step")
 
-    def _raised(self) -> None:
+    def _on_loop_raised(self) -> None:
         """Stop saving, because an exception has left the step loop.
 
         The other ranks may be anywhere, so this one must not wait for them, nor they for it.
@@ -299,7 +301,7 @@ class Capture:
         assert resume is not None
         assert loop.components is not None
 
-        # Set the loop up as `_find_nest`, `_arrived` and `_begin_saving` do in a first attempt.
+        # Set the loop up as `_find_nest`, `_on_trace_end` and `_begin_saving` do in a first attempt.
         step = resume.values["step"]
         loop.nest.mark_outermost_frame(frame, self._on_nest_left)
         loop.state.enter_safe_point(frame, feeders)

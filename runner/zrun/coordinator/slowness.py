@@ -26,11 +26,9 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
     """Check the job as a whole. Its ranks move together, so a few nodes stand for all, whatever its size."""
     current = job.state.latest_attempt
     now = cluster.clock.now()
-    if (
-        current is None
-        or job.state.stage not in TRAINING | LEAVING
-        or now - job.watchdog_state.accounts_read_at < EVERY_S
-    ):
+    if current is None or job.state.stage not in TRAINING | LEAVING:
+        return  # no ranks are training, or they have had a fault
+    if now - job.watchdog_state.accounts_read_at < EVERY_S:
         return
     job.watchdog_state.accounts_read_at = now
 
@@ -67,9 +65,8 @@ def check_stragglers(
     current = job.state.latest_attempt
     assert current is not None
     straggler_detector = job.watchdog_state.straggler_detector
-    straggler_detector.pipeline_stages = (
-        job.watchdog_state.hang_detector.pipeline_stages if job.watchdog_state.hang_detector else {}
-    )
+    hang_detector = job.watchdog_state.hang_detector
+    straggler_detector.pipeline_stages = hang_detector.pipeline_stages if hang_detector else {}
     now = cluster.clock.now()
     new_stragglers = straggler_detector.update_stragglers(
         rows,
@@ -84,8 +81,8 @@ def check_stragglers(
     report_findings(cluster, job, current.number, straggler_detector.findings(now))
 
     # The job may ask to replace a node that stays slow. Tell its state machine when the set of such nodes changes.
-    if (for_s := job.spec.watchdog.replace_straggler_s) is not None:
-        persistent = straggler_detector.track_persistently_slow_nodes(now, for_s)
+    if (replace_after_s := job.spec.watchdog.replace_straggler_s) is not None:
+        persistent = straggler_detector.track_persistently_slow_nodes(now, replace_after_s)
         if persistent.keys() != current.slow.keys():
             cluster.emit(job.id, StragglersChanged(current.number, persistent))
 

@@ -16,7 +16,7 @@ RANK_PATH: Final = Path(__file__).absolute().with_name("rank-path")
 """With this folder on its path, any interpreter can import zrun."""
 _RECEIPTS: Final = ("pipx_metadata.json", "uv-receipt.toml")
 """What pipx and `uv tool` write at the top of an environment that they manage."""
-_SHIM_WITHIN_S: Final = 10.0
+_WRAPPER_TIMEOUT_S: Final = 10.0
 
 
 def is_installed_apart(python: str = "") -> bool:
@@ -53,11 +53,11 @@ def active_python(path: str | None = None, workdir: str = ".") -> str:
     for folder in os.get_exec_path(None if path is None else {"PATH": path}):
         for name in ("python", "python3"):
             if python := shutil.which(name, path=folder or "."):
-                return _behind_shim(Path(python).absolute(), workdir)
+                return _behind_wrapper(Path(python).absolute(), workdir)
     return "python3"
 
 
-def _behind_shim(python: Path, workdir: str) -> str:
+def _behind_wrapper(python: Path, workdir: str) -> str:
     """Return the interpreter that a wrapper script of pyenv or asdf runs, or else `python` itself.
 
     The wrapper chooses again at each start, by variables such as PYENV_VERSION, which a later shell may lack.
@@ -66,7 +66,12 @@ def _behind_shim(python: Path, workdir: str) -> str:
         with suppress(OSError, subprocess.SubprocessError):
             command = [str(python), "-c", "import sys; print(sys.executable)"]
             process = subprocess.run(
-                command, cwd=workdir, stdin=subprocess.DEVNULL, capture_output=True, timeout=_SHIM_WITHIN_S, check=True
+                command,
+                cwd=workdir,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=_WRAPPER_TIMEOUT_S,
+                check=True,
             )
             # Take the last line, because the wrapper may have printed something first.
             return os.fsdecode(process.stdout.strip().rpartition(b"\n")[2]) or str(python)

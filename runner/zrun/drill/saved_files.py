@@ -45,33 +45,43 @@ def compare_files(first: SavedFiles, second: SavedFiles, control: SavedFiles | N
     """Compare the files that both runs wrote last in the same step, except those that differ in a `control` run too."""
     check = Check(why_not=_NONE_SAVED)
     # What cannot be compared is no difference, but the result lists it. `^` gives the files that only one run has.
-    left_out = first.unread | second.unread | (first.tensors.keys() ^ second.tensors.keys())
+    uncompared_paths = first.unread | second.unread | (first.tensors.keys() ^ second.tensors.keys())
     for path in sorted(first.tensors.keys() & second.tensors.keys()):
         steps = {run.steps[path] for run in (first, second) if path in run.steps}
         # Runs that were stopped may have got to different steps.
         are_steps_known = path in first.steps and path in second.steps
         may_differ_in_step = (first.ended_early or second.ended_early) and not are_steps_known
-        before = first.tensors[path]
-        now = second.tensors[path]
-        varies_anyway = control is not None and control.tensors.get(path) != before
-        shares_no_tensor = before.keys().isdisjoint(now)
+        first_digests = first.tensors[path]
+        second_digests = second.tensors[path]
+        varies_anyway = control is not None and control.tensors.get(path) != first_digests
+        shares_no_tensor = first_digests.keys().isdisjoint(second_digests)
         if len(steps) > 1 or may_differ_in_step or varies_anyway or shares_no_tensor:
-            left_out.add(path)
+            uncompared_paths.add(path)
             continue
 
         check.compared_count += 1
-        if before.keys() != now.keys():
+        if first_digests.keys() != second_digests.keys():
             check.left_out.append(f"the tensors that only one {_shorten(path)} has")
-        names = [name for name in before if name in now and now[name] != before[name]]
-        if names:
+        differing_names = [
+            name for name in first_digests if name in second_digests and second_digests[name] != first_digests[name]
+        ]
+        if differing_names:
             # The only array of a .npy file has no name.
-            name = f"{_shorten(path)} ({format_list(names, 3)})" if names[0] else _shorten(path)
+            name = f"{_shorten(path)} ({format_list(differing_names, 3)})" if differing_names[0] else _shorten(path)
             step = min(steps, default=first.last_step)
             check.differences.append(
-                Difference(FILES, name, step, rank=0, attempt=0, undisturbed=before[names[0]], disturbed=now[names[0]])
+                Difference(
+                    FILES,
+                    name,
+                    step,
+                    rank=0,
+                    attempt=0,
+                    undisturbed=first_digests[differing_names[0]],
+                    disturbed=second_digests[differing_names[0]],
+                )
             )
 
-    check.left_out += sorted(map(_shorten, left_out))
+    check.left_out += sorted(map(_shorten, uncompared_paths))
     return check
 
 

@@ -20,9 +20,9 @@ from zrun.watch.objects import digests
 
 LARGE_BYTES: Final = 1 << 20
 _LEAST_ITEMS: Final = 64
-_LARGE_WEIGHT: Final = 20_000
+_LARGE_WALK_COST: Final = 20_000
 """A container is large if it has at least `_LEAST_ITEMS` items, and takes longer to walk than this many numbers."""
-_OBJECT_WEIGHT: Final = 10
+_OBJECT_WALK_COST: Final = 10
 """Visiting one object takes about as long as visiting this many numbers."""
 CHUNK_ITEMS: Final = 512
 """How many items of a container are serialized at a time."""
@@ -36,7 +36,7 @@ class NotDataError(Exception):
 
 
 def is_large(container: Any) -> bool:
-    return len(container) >= _LEAST_ITEMS and estimate_walk_cost(container) > _LARGE_WEIGHT
+    return len(container) >= _LEAST_ITEMS and estimate_walk_cost(container) > _LARGE_WALK_COST
 
 
 def estimate_walk_cost(value: Any, depth: int = 3) -> float:
@@ -49,11 +49,11 @@ def estimate_walk_cost(value: Any, depth: int = 3) -> float:
     if kind in digests.SCALARS:
         return 1 + len(value) / 256 if kind in {str, bytes} else 1
     if digests.is_dense(value) or digests.is_array(value):
-        return _OBJECT_WEIGHT + (0 if kind is torch.nn.Parameter else value.nbytes / 1024)
+        return _OBJECT_WALK_COST + (0 if kind is torch.nn.Parameter else value.nbytes / 1024)
     if not issubclass(kind, CONTAINERS) or not depth or not len(value):
-        return _OBJECT_WEIGHT
+        return _OBJECT_WALK_COST
     items = list(islice(dict.values(value) if issubclass(kind, dict) else value, 3))
-    return _OBJECT_WEIGHT + len(value) * sum(estimate_walk_cost(item, depth - 1) for item in items) / len(items)
+    return _OBJECT_WALK_COST + len(value) * sum(estimate_walk_cost(item, depth - 1) for item in items) / len(items)
 
 
 def digest(value: Any) -> str:

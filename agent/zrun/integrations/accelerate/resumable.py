@@ -149,15 +149,15 @@ class Resumable:
         self.step += 1
         self._at_step_start = True
         self._track(lambda steps: steps.on_step_end(self.step))
-        last = total is not None and self.step >= total
+        is_last = total is not None and self.step >= total
         # After the last step, finish normally even if a stop was requested.
-        requested_by_zrun = not last and self._sealed.is_requested()
+        requested_by_zrun = not is_last and self._sealed.is_requested()
         due = self._every is not None and self.step % self._every == 0
         if requested_by_zrun or due or self._requested_by_script:
             self._requested_by_script = False
             self._save_now(loader)
         # If a stop was requested, this raises SystemExit.
-        self._sealed.end_step(self.step, last=last)
+        self._sealed.end_step(self.step, last=is_last)
 
     def _save_now(self, loader: Any) -> None:
         started_at = time.monotonic()

@@ -142,8 +142,10 @@ class ZrunCallback(train_call.ResumingCallback):
         trainer = self._trainer
         ends_epoch = float(trainer.state.epoch or 0).is_integer()
         saves_in_next_call = ends_epoch and trainer.args.save_strategy == "epoch"
-        if self._sealed is None or (self._owes_save and saves_in_next_call):
+        if self._sealed is None:
             return result
+        if self._owes_save and saves_in_next_call:
+            return result  # Trainer's own save will satisfy the request, so the step ends in that call
         step = trainer.state.global_step
         if self._owes_save:
             self._owes_save = False
@@ -179,9 +181,9 @@ class ZrunCallback(train_call.ResumingCallback):
             sealed.warn(text)
         # Tell the agent from which step and checkpoint this attempt continues.
         sealed.report_resume_step(self._chosen, state.global_step, state.max_steps)
-        self._restore_logged(trainer, facts)
+        self._restore_running_loss(trainer, facts)
 
-    def _restore_logged(self, trainer: Any, facts: dict[str, Any]) -> None:
+    def _restore_running_loss(self, trainer: Any, facts: dict[str, Any]) -> None:
         """Restore the loss accumulated since the last log line, so that the next line averages the same steps."""
         sealed = self._sealed
         per_rank = facts.get("ranks", [])

@@ -108,11 +108,9 @@ def without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
 def _contents(save: Save) -> Holds | None:
     """Return the parts of the training state that the save holds, or None unless zrun has seen all of it."""
     files = save.state_files
-    return (
-        reduce(or_, (save.contents_by_file[path] for path in files))
-        if save.contents_by_file.keys() >= set(files)
-        else None
-    )
+    if save.contents_by_file.keys() >= set(files):
+        return reduce(or_, (save.contents_by_file[path] for path in files))
+    return None
 
 
 def _fullness(contents: Holds) -> tuple[Holds, Holds]:

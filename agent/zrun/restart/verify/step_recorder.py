@@ -41,8 +41,8 @@ class StepRecorder:
         self.listener: Callable[[StepRecord], object] | None = None
         """Is called with each record that is written."""
         settings = rank.settings
-        context = ascii((rank.world_size, sorted(settings.quarantined), sorted(settings.allow_changed)))
-        self._name = f"rank-{rank.rank}.{crc32(context.encode()):08x}"
+        step_settings = ascii((rank.world_size, sorted(settings.quarantined), sorted(settings.allow_changed)))
+        self._name = f"rank-{rank.rank}.{crc32(step_settings.encode()):08x}"
         self._run = RunFolder(Path(folder)) if (folder := env.get(env.RUN_DIR)) else None
         self._attempt = rank.attempt
         self._writers: dict[str, StepWriter] = {}

@@ -8,7 +8,7 @@ from zrun.core.errors import UsageError
 from zrun.state.data.samplers import validate_sampler
 from zrun.state.data.sharded import is_sharded
 
-_STREAM: Final = (
+_STREAM_HINT: Final = (
     "implement stream(epoch, start), which yields an epoch's samples from a position; see docs/reference/loader.md"
 )
 
@@ -33,7 +33,7 @@ def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["sample
                 "shuffle and sampler are mutually exclusive", "remove shuffle: the sampler defines the order"
             )
         if not is_map_style:
-            raise UsageError("a sampler needs a dataset with __len__ and __getitem__", _STREAM)
+            raise UsageError("a sampler needs a dataset with __len__ and __getitem__", _STREAM_HINT)
         validate_sampler(sampler)
         return "sampler"
 
@@ -45,7 +45,7 @@ def kind_of(dataset: Any, sampler: Any, shuffle: bool | None) -> Literal["sample
     if not callable(getattr(dataset, "stream", None)):
         reason = "has no __len__" if has_getitem else "can only be read from its beginning"
         raise UsageError(
-            f"{type(dataset).__qualname__} {reason}, so its position cannot be restored after a restart", _STREAM
+            f"{type(dataset).__qualname__} {reason}, so its position cannot be restored after a restart", _STREAM_HINT
         )
     if shuffle:
         raise UsageError(

@@ -25,13 +25,13 @@ PLACE: Final = Path("/dev/shm")  # noqa: S108 - the kernel's own place for share
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    folder = Path(env.get(env.SHM_DIR))
+    registry_dir = Path(env.get(env.SHM_DIR))
     guard = Guard("shared memory tracking", rank.warn)
-    patches.observe("shm_open", functools.partial(_shm_open, folder), guard)
-    patches.on_audit_events(guard.wrap(functools.partial(_before_bind, folder)))
+    patches.observe("shm_open", functools.partial(_shm_open, registry_dir), guard)
+    patches.on_audit_events(guard.wrap(functools.partial(_before_bind, registry_dir)))
 
 
-def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:
+def _before_bind(registry_dir: Path, _event: str, args: tuple[Any, ...]) -> None:
     address = args[1]
     if not isinstance(address, str):  # not a path, but (host, port), for example
         return
@@ -39,10 +39,10 @@ def _before_bind(folder: Path, _event: str, args: tuple[Any, ...]) -> None:
     directory = Path(address).parent
     if directory.name.startswith("pymp-"):  # multiprocessing's prefix
         with contextlib.suppress(OSError):
-            register_segment(folder, SegmentRecord(str(directory), directory.stat().st_ino))
+            register_segment(registry_dir, SegmentRecord(str(directory), directory.stat().st_ino))
 
 
-def _shm_open(folder: Path, path: str, flags: int, *_: Any, **__: Any) -> Observation:
+def _shm_open(registry_dir: Path, path: str, flags: int, *_: Any, **__: Any) -> Observation:
     """Record a segment that this call creates. One that exists already may belong to another program."""
     name = path.lstrip("/")
     if flags & os.O_CREAT and (flags & os.O_EXCL or not (PLACE / name).exists()):
@@ -50,4 +50,4 @@ def _shm_open(folder: Path, path: str, flags: int, *_: Any, **__: Any) -> Observ
         handle, error = yield
         if error is None:
             with contextlib.suppress(OSError):  # the attempt may be over, its folder gone
-                register_segment(folder, SegmentRecord(name, os.fstat(handle).st_ino))
+                register_segment(registry_dir, SegmentRecord(name, os.fstat(handle).st_ino))

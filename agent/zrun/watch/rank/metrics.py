@@ -121,14 +121,14 @@ class MetricRecorder:
         stored = {_encodable_name(str(name)): to_value(value) for name, value in values.items()}
         return Record(round(at, 3), self.rank.attempt, self.rank.rank, step, self._report_count, stored).to_line()
 
-    def _open(self, notes: RankEventWriter) -> int:
+    def _open(self, event_writer: RankEventWriter) -> int:
         """Return the metrics file's descriptor. Open it again if the script has closed it, and perhaps reused it."""
         if self._spool is not None:
             descriptor, identity = self._spool
             if identify_file(descriptor) == identity:
                 return descriptor
 
-        descriptor = open_append(notes.path.with_name(f"rank-{self.rank.rank}.metrics"))
+        descriptor = open_append(event_writer.path.with_name(f"rank-{self.rank.rank}.metrics"))
         self._spool = (descriptor, identify_file(descriptor))
         return descriptor
 

@@ -23,7 +23,7 @@ class FirstSteps:
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
         self._optimizers = optimizer_steps_of(rank)
-        self._before = _resident("VmRSS:")
+        self._baseline_bytes = _resident("VmRSS:")
         self._durations: list[float] = []
         self.parallelism: Parallelism | None = None
         """Set by Session from the model. Otherwise it is inferred from the optimizers."""
@@ -68,7 +68,7 @@ class FirstSteps:
         if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's
             return "cuda", torch.cuda.max_memory_allocated()
         # VmHWM is the peak of the resident memory, VmRSS.
-        return "process", max(0, _resident("VmHWM:") - self._before)
+        return "process", max(0, _resident("VmHWM:") - self._baseline_bytes)
 
 
 def _resident(name: str) -> int:

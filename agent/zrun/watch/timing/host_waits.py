@@ -44,7 +44,7 @@ class HostWaits:
         self._patches = patches
         self._rank = rank
         self._heartbeat = heartbeat
-        self._time = heartbeat.time_keeper
+        self._time_keeper = heartbeat.time_keeper
         self._thread = 0
         self._waited_until = 0.0
         """The monotonic time at which the last charged wait ended, so that no wait is charged twice."""
@@ -58,37 +58,39 @@ class HostWaits:
         if self._rank.world_size == 1 or not self._heartbeat.collective_entered_at():
             return
         self._rank.step_listeners.remove(self.listener)
-        self._time.measured_wait_flags &= ~SEES_WAITS  # it was set if this rank began alone
+        self._time_keeper.measured_wait_flags &= ~SEES_WAITS  # it was set if this rank began alone
         self._thread = threading.get_ident()
         # A collective on a GPU is only enqueued, so the host's calls would not show the wait.
         if recorder.collective_device() is None:
-            self._patches.around("distributed.Work.wait", self._timed)
-            self._patches.around("distributed._broadcast_coalesced", self._timed)
+            self._patches.around("distributed.Work.wait", self._timed_wait)
+            self._patches.around("distributed._broadcast_coalesced", self._timed_wait)
             self._patches.around("autograd._engine_run_backward", self._timed_backward)
             # A *meeting* is one of zrun's own exchanges between the ranks.
-            meetings.observers.append(self._waiting)
+            meetings.observers.append(self._timed_meeting)
 
-    def _counts(self) -> bool:
+    def _is_training_time(self) -> bool:
         """Whether a wait is training time: not in an evaluation or save, another thread or a forked child."""
-        return self._time.counts_waits and threading.get_ident() == self._thread and not self._rank.is_forked_child
+        return (
+            self._time_keeper.counts_waits and threading.get_ident() == self._thread and not self._rank.is_forked_child
+        )
 
-    def _timed(self, wait: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not self._counts():
+    def _timed_wait(self, wait: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if not self._is_training_time():
             return wait(*args, **kwargs)
-        mark = self._time.mark()
+        mark = self._time_keeper.mark()
         result = wait(*args, **kwargs)
-        self._time.add_time_since(Part.RANKS, mark)
-        self._time.measured_wait_flags |= SEES_WAITS
+        self._time_keeper.add_time_since(Part.RANKS, mark)
+        self._time_keeper.measured_wait_flags |= SEES_WAITS
         self._waited_until = time.monotonic()
         return result
 
     @contextmanager
-    def _waiting(self, _channel: int) -> Iterator[None]:
+    def _timed_meeting(self, _channel: int) -> Iterator[None]:
         """Time one of zrun's own exchanges, which takes as long as the last rank needs to arrive."""
-        mark = self._time.mark()
+        mark = self._time_keeper.mark()
         yield
-        if self._counts():
-            self._time.add_time_since(Part.RANKS, mark)
+        if self._is_training_time():
+            self._time_keeper.add_time_since(Part.RANKS, mark)
 
     def _timed_backward(self, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Count the end of a backward pass, from its last collective on, as a wait.
@@ -97,11 +99,11 @@ class HostWaits:
         """
         began_at = time.monotonic()
         result = run(*args, **kwargs)
-        if self._counts():
+        if self._is_training_time():
             entered_at = self._heartbeat.collective_entered_at()
-            # A collective has begun in this backward pass, and `_timed` has charged no wait since.
+            # A collective has begun in this backward pass, and `_timed_wait` has charged no wait since.
             if entered_at > max(began_at, self._waited_until):
                 self._waited_until = time.monotonic()
-                self._time.add(Part.RANKS, self._waited_until - entered_at)
-                self._time.measured_wait_flags |= SEES_WAITS
+                self._time_keeper.add(Part.RANKS, self._waited_until - entered_at)
+                self._time_keeper.measured_wait_flags |= SEES_WAITS
         return result

@@ -50,7 +50,7 @@ class StateLines:
         self._cause_incomplete_since: float | None = None
         """Since when a RECOVERING line has been delayed, because the restart or the fault's source line is unknown."""
         self._last_attempt: int | None = None
-        self._last_resume: int = 0
+        self._last_resumed_attempt: int = 0
         """The newest attempt whose resume has been shown, or came before this viewer."""
         self._shown_causes: set[tuple[Any, ...]] = set()
 
@@ -62,9 +62,9 @@ class StateLines:
         """Note as shown what happened before this command."""
         for incident in past["incidents"]:
             if not incident["open"]:
-                self._is_new_cause(incident)  # only to note it as shown
+                self._note_cause_if_new(incident)
         self._last_attempt = past["attempt"] if past["state"] else None
-        self._last_resume = past["attempt"]
+        self._last_resumed_attempt = past["attempt"]
         if has_new_coordinator:  # it begins with the state in which the job was interrupted
             self._last_handled_stage = (past["state"], past["reason"])
 
@@ -145,7 +145,7 @@ class StateLines:
         rest_of_reason = without_cause(reason, cause)
         awaits_exits = _AWAITING_EXITS_TEXT in rest_of_reason
 
-        if cause and cause in reason and self._is_new_cause(incident):
+        if cause and cause in reason and self._note_cause_if_new(incident):
             # A new cause is always printed. If the rest is only the wait for the ranks to exit, that part is held.
             self._print_state(state, cause if awaits_exits else reason, age_s=now - began)
             self._held_stage = _Stage(began, state, rest_of_reason) if awaits_exits else None
@@ -164,7 +164,7 @@ class StateLines:
         line = f"{began} {state}" + (f": {reason}" if reason else "")
         self._display.message(line, console.STATE_STYLE.get(state))
 
-    def _is_new_cause(self, incident: IncidentSummary) -> bool:
+    def _note_cause_if_new(self, incident: IncidentSummary) -> bool:
         """Return whether the incident's cause is yet to be shown, and note it as shown.
 
         A cause has one key for each failed rank, and is new only if none of them is known. So a ValueError of rank 1 is
@@ -195,16 +195,16 @@ class StateLines:
         for incident in status["incidents"]:
             # If the last poll saw attempt 2 and this one sees 4, the incidents of attempts 2 and 3 may be news.
             missed = previous_attempt is not None and previous_attempt <= incident["attempt"] < self._last_attempt
-            if missed and not incident["suspicion"] and self._is_new_cause(incident):
+            if missed and not incident["suspicion"] and self._note_cause_if_new(incident):
                 self._print_state(JobState.RECOVERING, incident["headline"])
             self._show_missed_resume(status, incident, has_earlier_status=previous_attempt is not None)
 
     def _show_missed_resume(self, status: StatusView, incident: IncidentSummary, *, has_earlier_status: bool) -> None:
         """Print a new resolution such as "attempt 2 resumed at step 40", unless the job's reason still says that."""
         resume = _RESUME.match(incident["resolution"] or "")
-        if resume is None or int(resume["attempt"]) <= self._last_resume:
+        if resume is None or int(resume["attempt"]) <= self._last_resumed_attempt:
             return
-        self._last_resume = int(resume["attempt"])
+        self._last_resumed_attempt = int(resume["attempt"])
         if has_earlier_status and not status["reason"].startswith(resume.group()):
             self._print_state(JobState.RUNNING, resume.string)
 

@@ -61,7 +61,8 @@ class Admission:
 
 def may_act_for(token: str, node: str) -> bool:
     """Return whether an authenticated token may act for a node that has already joined."""
-    return not token.startswith((JOIN_PREFIX, NODE_PREFIX)) or token.startswith(_credential_prefix(node) + ".")
+    is_coordinators_token = not token.startswith((JOIN_PREFIX, NODE_PREFIX))
+    return is_coordinators_token or token.startswith(_credential_prefix(node) + ".")
 
 
 def _credential_prefix(node: str) -> str:

@@ -52,14 +52,14 @@ class TimingStore:
         self._folder = folder
         self._file_writer = file_writer
         self.learned_timings = _read(folder.root / FILE, _hash_spec(spec))
-        self._looked_at = -math.inf
+        self._save_called_at = -math.inf
 
     def due(self, now: float) -> bool:
         """Return whether it is time to call `save` again. `now` is machine time."""
-        return now - self._looked_at >= EVERY_S
+        return now - self._save_called_at >= EVERY_S
 
     def save(self, learned: LearnedTimings, spec: JobSpec, now: float) -> None:
-        self._looked_at = now
+        self._save_called_at = now
         if learned == self.learned_timings:
             return
         self.learned_timings = learned

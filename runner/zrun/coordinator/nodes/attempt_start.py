@@ -20,7 +20,7 @@ ALIVE_S: Final = 5.0
 
 
 def derive_start(
-    job: str, summary: EventSummary, ranks: Sequence[RankRow], table: NodeTable, assignment: Assignment, now: float
+    job: str, summary: EventSummary, rows: Sequence[RankRow], table: NodeTable, assignment: Assignment, now: float
 ) -> AttemptStarted | None:
     """Return the event of the attempt's start, or None if it is too early for that.
 
@@ -28,11 +28,11 @@ def derive_start(
     """
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resume_report = next((report for report in reports if report.resumed_step is not None), None)
-    has_steps = all(RowFlag.STEPPING in row.flags for row in ranks) or _resumed_at_end(resume_report, reports)
+    has_steps = all(RowFlag.STEPPING in row.flags for row in rows) or _resumed_at_end(resume_report, reports)
 
     if has_steps:
         # STOPS_AT_STEP marks a training that zrun can save and stop. It always reports where it has resumed.
-        if resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in ranks):
+        if resume_report is None and any(RowFlag.STOPS_AT_STEP in row.flags for row in rows):
             return None  # the rows are newer than the rest of a report, so the next one has the resumed step
         restore_s, since_restore_s = _start_timings(job, table, assignment, now)
         return _build_event(
@@ -42,7 +42,7 @@ def derive_start(
     # A script that shows no steps has started once it has run for ALIVE_S.
     if summary.alive == assignment.attempt:
         return None  # this attempt has had that event already
-    if not _has_run_without_steps(summary, ranks, reports, assignment.attempt, now):
+    if not _has_run_without_steps(summary, rows, reports, assignment.attempt, now):
         return None
     _, since_restore_s = _start_timings(job, table, assignment, now)
     if since_restore_s is not None and since_restore_s < ALIVE_S:
@@ -89,11 +89,11 @@ def _resumed_at_end(resume_report: JobReport | None, reports: Sequence[JobReport
 
 
 def _has_run_without_steps(
-    summary: EventSummary, ranks: Sequence[RankRow], reports: Sequence[JobReport], attempt: int, now: float
+    summary: EventSummary, rows: Sequence[RankRow], reports: Sequence[JobReport], attempt: int, now: float
 ) -> bool:
     """Return whether all nodes have run for ALIVE_S with no sign of steps. Starts or resets the timer for that."""
-    expects_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in ranks)
-    has_booted = all(row.phase is not Phase.BOOT for row in ranks)
+    expects_steps = any((RowFlag.STOPS_AT_STEP | RowFlag.STEPPING) & row.flags for row in rows)
+    has_booted = all(row.phase is not Phase.BOOT for row in rows)
     is_alive = has_booted and all(report.doing is Doing.RUNNING for report in reports)
     if expects_steps or not is_alive:
         summary.running_since.pop(attempt, None)
@@ -103,7 +103,7 @@ def _has_run_without_steps(
 
 def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: float) -> tuple[float | None, float | None]:
     """Return the longest restore and the time since the last one ended, each only if every node has reported it."""
-    restores = []
+    restore_durations = []
     ages = []
     for node_entry in (table.nodes[node] for node in assignment.nodes):
         if node_entry.report is None or (report := node_entry.job(job)) is None or report.restored_at is None:
@@ -111,9 +111,11 @@ def _start_timings(job: str, table: NodeTable, assignment: Assignment, now: floa
         # Add the time from the restore to the report, on the node's clock, and the report's age, on ours.
         ages.append(node_entry.report.at - report.restored_at + now - node_entry.reported_at_machine_time)
         if report.restore_s is not None:
-            restores.append(report.restore_s)
+            restore_durations.append(report.restore_s)
 
     # A negative or non-finite duration, as after a node's clock was set back, counts as unknown.
     since_restore_s = min(ages) if all(0 <= age < math.inf for age in ages) else None
-    has_all_restores = len(restores) == len(ages) and all(0 <= seconds < math.inf for seconds in restores)
-    return max(restores) if has_all_restores else None, since_restore_s
+    has_all_restores = len(restore_durations) == len(ages) and all(
+        0 <= seconds < math.inf for seconds in restore_durations
+    )
+    return max(restore_durations) if has_all_restores else None, since_restore_s

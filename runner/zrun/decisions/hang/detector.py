@@ -29,7 +29,7 @@ from zrun.decisions.hang.timeouts import WARM_UP, LearnedTimings, Limits
 from zrun.spec.job import Watchdog
 from zrun.wire.report import Wait
 
-_RESUME_SETTLE_S: Final = 1.5
+_SETTLE_AFTER_SUSPENSION_S: Final = 1.5
 """The time for all reports to refresh after a suspension."""
 
 
@@ -74,7 +74,7 @@ class HangDetector:
         self._suspicion: Suspicion | None = None
         self._reported_at = 0.0
         self._suspended = False
-        self._resumed_at = -math.inf
+        self._suspension_ended_at = -math.inf
         self._first_step = self._learned_step = 0
         """The attempt's first step, and the newest step that `is_well` has learned from."""
 
@@ -177,8 +177,8 @@ class HangDetector:
         )
 
         # Just after a suspension, some reports still show their ranks as stopped.
-        has_just_resumed = now - self._resumed_at < _RESUME_SETTLE_S
-        if not has_just_resumed and (proof := check_stopped(context, live_ranks)):
+        was_just_suspended = now - self._suspension_ended_at < _SETTLE_AFTER_SUSPENSION_S
+        if not was_just_suspended and (proof := check_stopped(context, live_ranks)):
             return proof
         if proof := check_early_exit(context, rows, live_ranks, nodes, now=now):
             return proof
@@ -255,7 +255,7 @@ class HangDetector:
             events.append(Suspended(self._attempt, stopped=True))
         elif self._suspended and any(observed.row.state != "T" for observed in alive):
             self._suspended = False
-            self._resumed_at = now
+            self._suspension_ended_at = now
             for history in self._observer.histories.values():
                 history.timer_restarted_at = now
             events.append(Suspended(self._attempt, stopped=False))
@@ -269,8 +269,10 @@ class HangDetector:
         Call this only when all ranks are in a step. `quiet_s` is their longest reported time without progress.
         """
         self._first_step = self._first_step or self._observer.first_step
-        if self._suspicion is not None or self._suspended or not self._first_step or self.is_warming_up(step):
-            return False
+        if self._suspicion is not None or self._suspended:
+            return False  # only a full check can find that this has ended
+        if not self._first_step or self.is_warming_up(step):
+            return False  # the usual duration of this attempt's steps is not known yet
         if quiet_s >= self.limits.of(Phase.STEP).seconds / 2:
             return False  # a rank is halfway to its timeout, so a hang may have begun
 

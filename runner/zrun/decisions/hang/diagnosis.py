@@ -43,7 +43,7 @@ class ObservedRank:
     @property
     def is_in_collective(self) -> bool:
         """Whether it is inside a collective, on its host or on its stalled device."""
-        if self.device_stalled and any(standing.is_inside_collective for standing in self.group_positions):
+        if self.device_stalled and any(position.is_inside_collective for position in self.group_positions):
             return True
         return RowFlag.IN_COLLECTIVE in self.row.flags
 
@@ -68,7 +68,7 @@ class ObservedRank:
     @property
     def is_certainly_blocked(self) -> bool:
         """It certainly runs none of the script's code: it is in a meeting, or in a call of a blocking collective."""
-        return self.row.is_in_meeting or any(standing.is_caller_blocked for standing in self.group_positions)
+        return self.row.is_in_meeting or any(position.is_caller_blocked for position in self.group_positions)
 
     @property
     def records_collectives(self) -> bool:
@@ -135,12 +135,12 @@ class Diagnosis:
         """The culprits that neither a collective nor their device keeps from running the script's code."""
         # If other ranks have overtaken a culprit, the collective that it is inside counts as an asynchronous one.
         is_overtaken = self.kind in {"behind", "inconclusive"}
-        free_ranks = []
+        unblocked = []
         for culprit in self.culprits:
             if culprit.device_stalled:
                 continue
             # A pipeline stage can compute during a send or receive.
             is_pipeline_transfer = bool(culprit.pipeline_stages) and culprit.in_point_to_point
             if not culprit.is_in_collective or is_overtaken or is_pipeline_transfer:
-                free_ranks.append(culprit)
-        return free_ranks
+                unblocked.append(culprit)
+        return unblocked

@@ -101,7 +101,13 @@ def adopt_checkpoint(context: EventContext, attempt: AttemptRecord) -> None:
     job = context.job
     path = attempt.resumed_from
     step = attempt.resumed_step
-    if job.policy < Policy.V8 or len(job.attempts) < 2 or attempt.resume != "auto" or not path or not step:
+    if job.policy < Policy.V8:
+        return
+    if len(job.attempts) < 2:  # no earlier attempt can have written it
+        return
+    if attempt.resume != "auto":  # the user has chosen where to start
+        return
+    if not path or not step:  # the attempt has not resumed from a checkpoint
         return
 
     directory = parse_location(context.spec.checkpoint.dir, Path(job.run_dir))

@@ -184,10 +184,11 @@ def _name_cause(job: Job, incident: Incident) -> str:
     return name_fault(incident.fault)
 
 
-def _use_standbys(context: EventContext, nodes: int) -> bool:
+def _use_standbys(context: EventContext, node_count: int) -> bool:
     """Return whether all nodes start from standbys. After an attempt that failed to start, torchrun is used."""
-    before = context.job.latest_attempt
-    return nodes > 1 and context.spec.wants_standbys and before is not None and before.started_at is not None
+    previous = context.job.latest_attempt
+    has_previous_started = previous is not None and previous.started_at is not None
+    return node_count > 1 and context.spec.wants_standbys and has_previous_started
 
 
 def _assign_nodes(context: EventContext, nodes: tuple[str, ...]) -> tuple[NodeAssignment, ...]:
@@ -203,15 +204,16 @@ def _assign_nodes(context: EventContext, nodes: tuple[str, ...]) -> tuple[NodeAs
         # Zero stands for the job's own number of ranks.
         ranks_per_node = [0] * len(nodes)
     return tuple(
-        _assign(job.nodes[name], rank, addresses[name], ranks_per_node[rank]) for rank, name in enumerate(nodes)
+        _assign(job.nodes[name], node_rank, addresses[name], ranks_per_node[node_rank])
+        for node_rank, name in enumerate(nodes)
     )
 
 
-def _assign(node: Member, rank: int, address: str, nproc: int) -> NodeAssignment:
+def _assign(node: Member, node_rank: int, address: str, nproc: int) -> NodeAssignment:
     return NodeAssignment(
         node=node.name,
         boot=node.boot,
-        node_rank=rank,
+        node_rank=node_rank,
         address=address,
         peer_port=node.peer_port,
         devices=node.devices,

@@ -58,8 +58,11 @@ def set_aside(folder: Path, ledger: Ledger) -> bool:
         ledger.append(_ASIDE, **record)
         if not ledger.is_written:
             raise OSError("zrun cannot record that in the run directory")
-        # On shared storage, the place exists if another node was first.
-        if os.path.lexists(place) or folder.is_symlink() or not folder.exists():
+        if os.path.lexists(place):  # on shared storage, another node was first
+            return False
+        if folder.is_symlink():  # the script would create a real folder instead, perhaps on the wrong disk
+            return False
+        if not folder.exists():  # it may be only on another node's disk
             return False
         folder.rename(place)
         return True

@@ -38,7 +38,9 @@ class PassRules:
         options = self.options
         if "step" in options:  # going back to a step continues even a command that has succeeded
             return True
-        return "fresh" not in options and ("resume" in options or last.is_of_interrupted_command())
+        if "fresh" in options:
+            return False
+        return "resume" in options or last.is_of_interrupted_command()
 
     def resumes_after_success(self, last: EarlierLaunch) -> bool:
         """Whether `--resume` is given to a command that has succeeded, as by the spare jobs in a chain of Slurm jobs.

@@ -72,21 +72,21 @@ FOREIGN: Final = _read(_TABLE)
 """Maps a lowercase name to (tool, zrun's dotted name or `-`)."""
 
 
-def unknown_field(name: Scalar, block: str, own: tuple[str, ...], problems: Problems) -> None:
+def unknown_field(name: Scalar, block: str, block_fields: tuple[str, ...], problems: Problems) -> None:
     """Report an unknown field, with a suggestion if there is one. `block` is such as "restart", or "" at the top."""
     field_path = f"{block}.{name.text}" if block else name.text
-    suggestion = suggest_field(name.text, own, problems.paths)
+    suggestion = suggest_field(name.text, block_fields, problems.paths)
     # A name like `slurm.constraint` that is no typo is probably an option of sbatch for which zrun has no field.
     if block == "slurm" and not suggestion.startswith(("did you mean", "this field is from Slurm")):
         suggestion = "any other option of sbatch goes in slurm.options, as --NAME=VALUE"
-    expected = "" if suggestion else f"one of {', '.join(own)}"
+    expected = "" if suggestion else f"one of {', '.join(block_fields)}"
     problems.add(name.span, f"unknown field {quoted(field_path)}", expected=expected, suggestion=suggestion)
 
 
-def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> str:
+def suggest_field(text: str, block_fields: tuple[str, ...], paths: tuple[str, ...]) -> str:
     """Return a suggestion for an unknown name, or an empty string.
 
-    `own` are the valid names in the same block, and `paths` the dotted names of all fields of a job.
+    `block_fields` are the valid names in the same block, and `paths` the dotted names of all fields of a job.
     """
     if len(text) > 64:  # far longer than any field, and slow to compare
         return ""
@@ -94,7 +94,7 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
         return "merge keys are not part of YAML 1.2; write the fields out"
 
     name = text.replace("-", "_")
-    if name in own:
+    if name in block_fields:
         return f"did you mean {name}?"
 
     # The order of preference: a named tool's field, a close typo, a common name (the tool `other` in the table), a
@@ -103,7 +103,7 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
     if foreign and foreign[0] != "other":
         return _suggest_equivalent(foreign, name)
     # Against a common name, a distant typo wins too: a similar field of this block is the likelier meaning.
-    near = difflib.get_close_matches(name.lower(), own, n=1, cutoff=0.6 if foreign else 0.8)
+    near = difflib.get_close_matches(name.lower(), block_fields, n=1, cutoff=0.6 if foreign else 0.8)
     if near:
         return f"did you mean {near[0]}?"
     if foreign:
@@ -114,7 +114,7 @@ def suggest_field(text: str, own: tuple[str, ...], paths: tuple[str, ...]) -> st
             f"it belongs under {' or '.join(elsewhere)}" if "." in elsewhere[0] else f"it belongs at the top, as {name}"
         )
 
-    if near := difflib.get_close_matches(name.lower(), own, n=1, cutoff=0.6):
+    if near := difflib.get_close_matches(name.lower(), block_fields, n=1, cutoff=0.6):
         return f"did you mean {near[0]}?"
     # `reversed` lets the first path win where several blocks have a field of one name.
     paths_by_name = {path.rsplit(".", 1)[-1]: path for path in reversed(paths)}

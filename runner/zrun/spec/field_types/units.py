@@ -104,8 +104,9 @@ def duration_s(text: str) -> float:
 def _clock_s(text: str, *parts: str | None) -> float:
     """Convert days, hours, minutes and seconds. Hours may exceed 23 only if days are omitted."""
     days, hours, minutes, seconds = (int(part or 0) for part in parts)
+    has_days = parts[0] is not None
     for unit, value, limit in (("minutes", minutes, 60), ("seconds", seconds, 60), ("hours", hours, 24)):
-        if value >= limit and (unit != "hours" or parts[0] is not None):
+        if value >= limit and (unit != "hours" or has_days):
             raise Wrong(f"{quoted(text)} has {value} {unit}", f"fewer than {limit}, for example 1-12:30:00")
     return _bounded(text, days * 86400.0 + hours * 3600.0 + minutes * 60.0 + seconds)
 

@@ -22,14 +22,14 @@ from zrun.state.data.object_access import members_of
 
 def view_callable(value: Any, own: OwnCode) -> View:
     """View a callable. `own` tells the script's modules from libraries."""
-    kind = type(value)
-    if kind is MethodType:
+    value_type = type(value)
+    if value_type is MethodType:
         return View(Kind.METHOD, items=[value.__func__, value.__self__])
-    if kind is functools.partial:
+    if value_type is functools.partial:
         return View(Kind.PARTIAL, items=[value.func, value.args, value.keywords])
-    if kind is BuiltinFunctionType:
+    if value_type is BuiltinFunctionType:
         return View(Kind.FIXED, shape=value.__qualname__, items=[value.__self__])
-    if not caches.is_cache(kind):
+    if not caches.is_cache(value_type):
         return _of_function(value, own)
 
     # The function is under `lru_cache`. That cache is saved if the script has made it, and not if a library has.

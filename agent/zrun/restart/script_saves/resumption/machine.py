@@ -87,9 +87,10 @@ class ResumeMachine:
         has_stepped = self.state in STEPPED
         # A reference is a sample of the weights from the save, against which a load can be confirmed.
         has_reference = event.resume is not None and bool(event.resume.candidates)
-        if has_stepped and not has_reference and not event.is_told_to_load:
-            # After the first step, a script may read a checkpoint for other purposes. The read counts only if the
-            # weights can confirm it, or if zrun has told the script to load, by a checkpoint or by `restart.args`.
+        # After the first step, a script may read a checkpoint for other purposes. Such a late read counts only if the
+        # weights can confirm it, or if zrun has told the script to load, by a checkpoint or by `restart.args`.
+        late_read_counts = has_reference or event.is_told_to_load
+        if has_stepped and not late_read_counts:
             return []
 
         # The script has read the file, but may not have applied it yet. Neither accept the read nor fail, but wait.
