@@ -56,9 +56,9 @@ class NodeCommand:
     def is_for(self, config: JobConfig) -> bool:
         """Whether `config` is still the job that this node's command has joined.
 
-        It is not if a new first node has begun another run, or continues this run in a new run directory. In the latter
-        case the job's id is the same. But `earlier_attempts`, which counts the attempts made in a run directory that is
-        gone, then differs from that in the first config that this agent has seen.
+        A replacement for the first node may have begun another run, which has another id. Or it may continue this run
+        in a new run directory. The id is then the same, but `earlier_attempts`, the number of attempts that were made
+        in lost run directories, has changed since the first config that this agent saw.
         """
         earlier = (config.spec.get("torchrun") or {}).get("earlier_attempts", 0)
         if self._earlier_attempts is None:

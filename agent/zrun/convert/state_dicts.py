@@ -32,7 +32,7 @@ from zrun.state.tensors.reader import CheckpointReader, FrozenMissingError, desc
 from zrun.state.tensors.values import decode
 
 _STAGE_SUFFIX: Final = re.compile(r"(:\d+)?:stage-\d+-of-\d+$")
-"""The suffix of a pipeline stage's components, with the index of a virtual stage."""
+"""The suffix of a pipeline stage's components, as in `model:stage-1-of-4`. A virtual stage's index may precede it."""
 
 
 class NotPortableError(CheckpointError):
@@ -124,15 +124,16 @@ class StateDicts:
             )
 
         # A tied or shared tensor was saved once. Give it its other names again.
-        for variant in self._values_of_ranks(component):
+        for saved_model in self._values_of_ranks(component):
             state |= {
                 alias: state[saved_name]
-                for alias, saved_name in variant["aliases"].items()
+                for alias, saved_name in saved_model["aliases"].items()
                 if saved_name not in missing
             }
         # The same goes for all tensors of a submodule that the model has under several names.
         for alias, saved_name in expand_shared(state, self.model_description(component).get("shared", {})).items():
             state[alias] = state[saved_name]
+        # Drop the prefix that a wrapper has added to all keys, so that the export loads into the unwrapped model.
         wrapper_prefix = self.model_description(component).get("prefix", "")
         return {key.removeprefix(wrapper_prefix): value for key, value in state.items()}
 
@@ -222,6 +223,7 @@ class StateDicts:
         # This marker stands for a state of DeepSpeed's or FSDP1's flat tensors that cannot be split by parameter.
         if PARTITION_BOUND in encoded_states.values():
             raise NotPortableError(f"{component} has state that fits only its engine's partitions")
+        # These engines flatten the parameters, so the exported numbers may not follow the script's own order.
         if not by_name and self._source.manifest.strategy.startswith(("deepspeed", "fsdp1")):
             self.warnings.append(f"to load {component}, list the parameters of each group in the model's order")
 

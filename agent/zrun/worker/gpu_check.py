@@ -2,7 +2,7 @@
 
     describe    Lists the GPUs, in one process.
     plain       Trains an unedited DDP model. It imports nothing from zrun, so it also runs under torchrun.
-    pin         The same. Then rank 0 makes a large copy for a save, and forks as a DataLoader does.
+    pin         The same. Then rank 0 copies a large tensor to pinned memory, and forks as a DataLoader does.
     session     The same training under `Session`. In each attempt, the last rank suffers the next of the faults.
 
 Without a GPU it trains on the CPU, which lets the tests check its arithmetic.
@@ -31,7 +31,7 @@ _STEPS_PER_BLOCK: Final = 22
 _HANG_CYCLES: Final = 300 * 10**9
 """Two to four minutes, so that the GPU comes back by itself if nothing ends the rank."""
 _PIN_BYTES: Final = 5 << 29
-"""2.5 GiB, because some kernels refuse to pin more than 2 GiB at once."""
+"""2.5 GiB, so that the check finds the Linux kernels that refuse to pin more than 2 GiB at once."""
 
 
 class CheckTraining:

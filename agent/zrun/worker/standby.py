@@ -8,9 +8,9 @@ reliably survive a fork, and all ranks would share one /proc/PID/environ. So the
 outside the job's cgroup. It has the rank's environment from the start, because libraries read RANK and OMP_NUM_THREADS
 at import. The CUDA context and compilation are not prepared.
 
-If the attempt fails before the standby is ready, the shim says so. On a job's only node, the standby then finishes
-at full speed, which is faster than a cold start. On several nodes, it stops after the current import: the other nodes
-begin only once the first has ranks, so their imports would come after its own.
+If the attempt fails before the standby is ready, the shim asks it to hurry. On a job's only node, the standby then
+finishes its imports at full speed, which is faster than a cold start. On several nodes, it stops after the current
+import. The other nodes begin only once the first has ranks, so they would have to wait for its remaining imports.
 """
 
 import sys
@@ -43,8 +43,8 @@ def main(arguments: list[str]) -> None:
 
     `arguments` are the node's directory, optional flags, and the descriptor of the shim's socket.
 
-    The standby sends the shim "ready", or else "leave out PACKAGE" and exits. The shim activates it with a message that
-    carries a file with the rank's environment and arguments.
+    The standby sends the shim "ready". If a package turns out unsafe to preload, it sends "leave out PACKAGE" instead,
+    and exits. The shim activates it with a message that carries a file with the rank's environment and arguments.
     """
     node_dir = Path(arguments[0])
     shim_socket = socket.socket(fileno=inherited.move_aside(int(arguments[-1])))

@@ -103,6 +103,7 @@ def export_secrets(spec: JobSpec, from_files: Mapping[str, str]) -> None:
     """Put the secrets from .env files into this process's environment, where a launch looks for them."""
     for name in from_files.keys() & set(spec.secret_names):
         env.put(name, from_files[name])
+    # A variable such as API_KEY that the job has not declared as a secret is an ordinary part of its `env`.
     if stored := [name for name in from_files if name in spec.env and looks_secret(name)]:
         console.say(f"zrun: warning: {', '.join(stored)} will be stored with the run; list secrets under `secrets`")
 

@@ -2,8 +2,8 @@
 
 Only commands that contact a live coordinator import this module.
 
-Usually there is one coordinator. If several share a journal, only their *leader* serves. The others, called followers
-or standbys, answer with a *referral*: status 503, with the leader's address in a header.
+Usually there is one coordinator. If several share a journal, only their *leader* serves. The others, its *followers*,
+answer with a *referral*: status 503, with the leader's address in a header.
 """
 
 import json
@@ -91,7 +91,7 @@ class Client:
         raise self._to_exception(answer)
 
     def _send_with_failover(self, request: Callable[[], Response]) -> Response:
-        """Send a request, failing over to the next address or to the leader that a standby names.
+        """Send a request, failing over to the next address or to the leader that a follower names.
 
         Only requests that cannot have been processed are repeated. With several addresses, retries last for TAKEOVER_S.
         The first referral to a leader is always followed.
@@ -131,7 +131,7 @@ class Client:
         match answer.status:
             case 403:
                 return NotAllowedError(text, hint)
-            case 401 | 429:
+            case 401 | 429:  # 429 follows too many invalid tokens
                 return NotAllowedError(
                     f"the coordinator at {self.address} does not accept the token",
                     "set ZRUN_TOKEN or ZRUN_TOKEN_FILE; `zrun token` prints a run's token",
@@ -185,7 +185,7 @@ def _try(request: Callable[[], Response]) -> _Outcome:
 
 
 def _leader_in(outcome: _Outcome) -> str:
-    """Return the address to which a standby refers; "" for any other outcome."""
+    """Return the address to which a follower refers; "" for any other outcome."""
     if isinstance(outcome, Exception) or outcome.status != HTTPStatus.SERVICE_UNAVAILABLE:
         return ""
     return outcome.headers.get(LEADER_HEADER, "")

@@ -58,7 +58,7 @@ def is_installed() -> bool:
 
 
 def enclosing_job() -> str:
-    """Return the name of the job around this process. In a job array, SLURM_JOB_ID may mean the whole array."""
+    """Return the id of this process's job: "12", or "12_3" in an array, where SLURM_JOB_ID may mean the whole array."""
     array = env.get("SLURM_ARRAY_JOB_ID")
     return f"{array}_{env.get('SLURM_ARRAY_TASK_ID')}" if array else env.get("SLURM_JOB_ID")
 
@@ -90,7 +90,7 @@ def describe(job: str, cluster: str = "", timeout_s: float = TIMEOUT_S) -> dict[
 
 
 def origin_of(facts: Mapping[str, str]) -> str:
-    """Return the session that has submitted a job. Unlike SubmitTime, it stays the same at a requeue."""
+    """Return the id of the login session that has submitted a job. Unlike SubmitTime, it survives a requeue."""
     # scontrol prints this as AllocNode:Sid=HOST:SESSION.
     return facts.get("Sid", "").rpartition(":")[2]
 

@@ -118,10 +118,10 @@ async def _sweep_forever(cluster: Cluster, journal: Journal, sweep: Sweep, alarm
 
 def _check_for_stall(cluster: Cluster, journal: Journal) -> None:
     """Treat a local journal whose storage does not answer like one on a full disk."""
-    trouble = cluster.pipeline.journal_error
-    if journal.stalled and not journal.shared and trouble is None:
+    journal_error = cluster.pipeline.journal_error
+    if journal.stalled and not journal.shared and journal_error is None:
         cluster.set_journal_error(_STALLED)
-    elif not journal.stalled and trouble == _STALLED:
+    elif not journal.stalled and journal_error == _STALLED:
         cluster.set_journal_error(None)
 
 

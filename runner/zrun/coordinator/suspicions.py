@@ -25,12 +25,12 @@ def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport],
     """
     incident = job.state.open_incident
     # Only the nodes that have already collected the stacks for this incident have current source lines.
-    collected = [
+    current_reports = [
         report for report in reports if incident and incident.suspicion and report.collected == incident.number
     ]
-    lines = {rank: line for report in collected for rank, line in report.source_lines.items()}
-    loader_lines = {rank: line for report in collected for rank, line in report.loader_lines.items()}
-    calls = {rank: call for report in collected for rank, call in report.source_calls.items()}
+    lines = {rank: line for report in current_reports for rank, line in report.source_lines.items()}
+    loader_lines = {rank: line for report in current_reports for rank, line in report.loader_lines.items()}
+    calls = {rank: call for report in current_reports for rank, call in report.source_calls.items()}
 
     first_suspect = str(event.ranks[0])
     return structs.replace(
@@ -46,11 +46,11 @@ def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport],
 
 
 def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
-    """Return whether the event is new. After a restart, the detector repeats what the journal has."""
+    """Return whether the journal lacks this event. A restarted coordinator's detector repeats earlier events."""
     if isinstance(event, Suspended):
         return event.stopped != job.event_summary.suspended
     journaled = job.event_summary.suspected
-    if event.cleared:
+    if event.cleared:  # a withdrawal is new only while there is a suspicion to withdraw
         return journaled is not None
     if journaled is None:
         return True
@@ -63,6 +63,7 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
 
 
 def clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:
+    """Withdraw the current attempt's suspicion, if it has one, by journaling it again as `cleared`."""
     suspicion = job.event_summary.suspected
     if suspicion is not None and suspicion.attempt == job.watchdog_state.attempt:
         cluster.emit(

@@ -16,7 +16,7 @@ from zrun.doctor.result import CheckResult
 
 FILE_NAME: Final = "zrun-gpu-report.txt"
 _SHORTEST_VALUE: Final = 8
-"""Shorter values of variables, such as `1` and `true`, would garble the text."""
+"""Shorter values of variables stay visible, because masking each `1` and `true` would garble the text."""
 _URL: Final = re.compile(r"\b[a-z][a-z0-9+]*://[^\s'\"]+")
 _PATH: Final = re.compile(r"(?<![\w/])(?:~[\w.-]*|\.{1,2})?/[^\s'\"(),;]+")
 """Matches a path that begins with `/`, `~/`, `~user/`, `./` or `../`."""
@@ -55,7 +55,7 @@ class Anonymizer:
 
     def clean(self, text: str) -> str:
         """Return the text without its private parts, including a secret that was cut off at the end of a long error."""
-        # `redact_truncated` masks the known values. The Scrubber, which is given none, masks what merely looks like a credential.
+        # The Redactor masks the known values. The Scrubber, given none, masks what merely looks like a credential.
         text = Scrubber(()).scrub(self._redactor.redact_truncated(text))
         for path in self._spaced_paths:
             text = text.replace(path, "/folder")
@@ -110,5 +110,8 @@ def format_report(
 def _hide_value(setting: str) -> str:
     """Turn `name=value` into `name=...`, except for zrun's tuning fields, whose values hold no private text."""
     name = setting.partition("=")[0]
-    is_plain = name.partition(".")[0] in {"disable_hooks", "checkpoint", "standby", "watchdog"} and "dir" not in setting
-    return setting if is_plain else f"{name}=..."
+    # `checkpoint.dir` is in such a section too, but holds a path.
+    is_public = (
+        name.partition(".")[0] in {"disable_hooks", "checkpoint", "standby", "watchdog"} and "dir" not in setting
+    )
+    return setting if is_public else f"{name}=..."

@@ -29,10 +29,10 @@ SUPERVISOR_FACTS: Final = "supervisor.json"
 
 
 class ExternalInjector:
-    """Injects the disturbed run's external faults. `launch_process` is the current `zrun launch` process.
+    """Injects the external faults into the drill's run. `launch_process` is the current `zrun launch` process.
 
-    The run calls `inject_due_fault` whenever it has read the traces. Each kind of fault has a function that tries to inject it, and
-    returns details for the record, or None if it must be tried again later.
+    The drill calls `inject_due_fault` whenever it has read the traces. Each kind of fault has a function that tries to
+    inject it, and returns details for the record, or None if it must be tried again later.
     """
 
     def __init__(self, drill: Drill, runs: Path, faults: Sequence[ScheduledFault], checkpoints: str) -> None:
@@ -45,7 +45,7 @@ class ExternalInjector:
         self._pending_faults = [fault for fault in faults if fault.kind.is_external]
         """The external faults that have not been injected yet."""
         self._ending_faults = [fault for fault in self._pending_faults if fault.kind.name != "coordinator-kill"]
-        """The faults that end an attempt."""
+        """The faults that end an attempt. The ranks train on if only the coordinator is killed."""
         self._by_kind: Mapping[str, Callable[[ScheduledFault, RunTrace], dict[str, Any] | None]] = {
             "corrupt-checkpoint": self._corrupt,
             "node-loss": lambda _, traced: self._kill_program("agent", traced),
@@ -55,7 +55,6 @@ class ExternalInjector:
 
         self.launch_process: subprocess.Popen[bytes] | None = None
         self.preemption_count = 0
-        """Number of preemptions injected."""
 
     def inject_due_fault(self, traced: RunTrace) -> None:
         """Inject at most one fault that is due."""
@@ -74,6 +73,7 @@ class ExternalInjector:
     def has_restarted_after_faults(self, traced: RunTrace) -> bool:
         """Whether a new attempt has begun after each injected fault that ends an attempt."""
         injections = (read_json(self._drill.fired_dir / f"{fault.number}.json") for fault in self._ending_faults)
+        # A fault that has not been injected has no record. It counts as one of attempt 0, so any attempt is later.
         return all(traced.attempt > int(injection.get("attempt", 0)) for injection in injections)
 
     def _kill_program(self, program: str, traced: RunTrace) -> dict[str, Any] | None:

@@ -285,7 +285,7 @@ def _filter(machine: _Machine) -> list[tuple[int, int, int, int]]:
 def _changes(call: str, thread: int, arguments: list[int]) -> Iterator[tuple[Change, Path]]:
     """Yield what a call would change. Raises OSError if the caller's memory cannot be read."""
     flags = _open_flags(call, thread, arguments)
-    if flags is not None and not flags & _WRITING:
+    if flags is not None and not flags & _WRITING:  # a reading `openat2`, whose flags the filter cannot see
         return
 
     # With this flag the two paths swap their files, so each is both moved and replaced.
@@ -321,6 +321,7 @@ def _change_by_open(flags: int) -> Change:
         return Change.CREATE
     if flags & os.O_TRUNC:
         return Change.EMPTY
+    # A read-only open gets here only with O_CREAT, which leaves an existing file as it is.
     return Change.WRITE if flags & (os.O_WRONLY | os.O_RDWR) else Change.CREATE
 
 

@@ -34,6 +34,7 @@ class CheckpointCost:
     load_s: float | None
     """The time to read each byte once. The function `load_s` below also counts the replicas' repeated reads."""
     staging_s: float | None
+    """The time for one rank to copy its share to host memory."""
 
     def to_json(self) -> dict[str, Any]:
         return {

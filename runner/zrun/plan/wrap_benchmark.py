@@ -37,7 +37,11 @@ Step = Callable[[], None]
 
 
 def list_wrap_policies(model: nn.Module) -> dict[str, list[str]]:
-    """Return the module names that each policy wraps, innermost first, omitting duplicate policies."""
+    """Return the module names that each policy wraps with FSDP, innermost first.
+
+    `layer` wraps the members of the innermost lists of modules, and `superblock` those of the outermost. A policy that
+    wraps nothing, or the same as an earlier one, is left out and so is not measured.
+    """
     names = {id(module): name for name, module in model.named_modules()}
     policies = {
         "layer": [names[id(unit)] for unit in find_units(model, outermost=False)],
@@ -46,9 +50,9 @@ def list_wrap_policies(model: nn.Module) -> dict[str, list[str]]:
     }
 
     unique: dict[str, list[str]] = {}
-    for name, unit_names in policies.items():
+    for policy, unit_names in policies.items():
         if unit_names and unit_names not in unique.values():
-            unique[name] = unit_names
+            unique[policy] = unit_names
     return unique
 
 

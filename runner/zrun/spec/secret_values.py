@@ -15,7 +15,7 @@ from zrun.spec.job import JobSpec, spec_to_dict
 
 
 def select_secrets(spec: JobSpec, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the secrets that the ranks get. A reference to any other could not be resolved."""
+    """Return the declared secrets that have a value in `variables`. Only references to those can be resolved."""
     return {name: variables[name] for name in spec.secrets if name in variables}
 
 
@@ -25,23 +25,24 @@ def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
         return spec
 
     # The option TYPED holds the command as the user typed it. It is dropped if it contains a secret.
-    form = spec.torchrun
-    if form is not None and Redactor(secrets.values()).finds_secret_in(form.options.get(TYPED, "")):
-        form = replace(form, options={name: value for name, value in form.options.items() if name != TYPED})
+    torchrun = spec.torchrun
+    if torchrun is not None and Redactor(secrets.values()).finds_secret_in(torchrun.options.get(TYPED, "")):
+        torchrun = replace(torchrun, options={name: value for name, value in torchrun.options.items() if name != TYPED})
 
-    program = _count_program_words(spec.run)
+    program_words = _count_program_words(spec.run)
     return replace(
         spec,
-        run=[*spec.run[:program], *hide_words(spec.run[program:], secrets)],
+        run=[*spec.run[:program_words], *hide_words(spec.run[program_words:], secrets)],
         env=hide_variables(spec.env, secrets),
         setup=spec.setup and replace_secrets_with_references(spec.setup, secrets),
         restart=replace(spec.restart, args=hide_words(spec.restart.args, secrets)),
-        torchrun=form,
+        torchrun=torchrun,
     )
 
 
 def describe_exposed(spec: JobSpec, variables: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each secret that `hide_secrets` has had to leave, as in a path or in another encoding."""
+    # Only fields that the user has set can expose a secret. A default could match a short one by chance.
     defaults = spec_to_dict(JobSpec("", []))
     fields = {field: value for field, value in spec_to_dict(spec).items() if value != defaults.get(field)}
     for name in spec.secret_names:

@@ -78,7 +78,10 @@ def requires_lease(order: Order) -> bool:
 
 
 def report_interval_s(quiet_s: float, lease_s: float) -> float:
-    """Return how often a node under a lease reports. Late acknowledgements slow it down, to relieve the coordinator."""
+    """Return how often a node under a lease reports, if its last acknowledged report is `quiet_s` old.
+
+    Late acknowledgements slow it down, to relieve the coordinator: with a lease of 60 s, from 1 s to 6 s after 12 s.
+    """
     usual_s = min(REPORT_S, max(0.1, REPORT_FRACTION * lease_s))
     return usual_s if quiet_s < REPORT_FRACTION * lease_s else max(usual_s, SLOW_REPORT_FRACTION * lease_s)
 
@@ -86,9 +89,9 @@ def report_interval_s(quiet_s: float, lease_s: float) -> float:
 class PartitionDetector:
     """Tracks one agent's contact with the coordinator and its peers. `now` is monotonic time.
 
-    The agent calls `tick` regularly, which advances `elapsed`, a clock that leaves out the agent's own stalls. `record_report_sent`
-    and `record_ack` record when the newest acknowledged report was sent, which is when the lease began. During an outage,
-    `record_peer_reply` records the peers' replies, and `assess` draws the conclusion.
+    The agent calls `tick` regularly, which advances `elapsed`, a clock that leaves out the agent's own stalls. The
+    lease began when the newest acknowledged report was sent. During an outage, the detector collects the peers'
+    replies, and `assess` draws the conclusion.
     """
 
     def __init__(self, now: float) -> None:
@@ -119,14 +122,14 @@ class PartitionDetector:
         self._sent[serial] = (self.elapsed, self._monotonic_now)
 
     def record_ack(self, serial: int) -> None:
-        if serial not in self._sent:
+        if serial not in self._sent:  # for example, a later report has been acknowledged already
             return
-        sent_elapsed, sent_at = self._sent[serial]
-        if sent_elapsed < self._contact_elapsed:
+        sent_elapsed, sent_monotonic = self._sent[serial]
+        if sent_elapsed < self._contact_elapsed:  # the lease's start must never move back
             return
 
         self._contact_elapsed = sent_elapsed
-        self._contact_monotonic = sent_at
+        self._contact_monotonic = sent_monotonic
         self._sent = {number: sent for number, sent in self._sent.items() if number >= serial}
         # The outage is over, and the peers' replies can go, only if this report is a recent one. When a link heals,
         # the oldest report is acknowledged first.

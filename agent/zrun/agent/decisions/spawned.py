@@ -49,7 +49,7 @@ class SpawnedGroup:
 
     # Evidence of who has ended or paused a member
     signals: ScriptSignals = field(default_factory=ScriptSignals)
-    """What the script has sent. With any `signals.ending_signals`, such as SIGTERM to a child, it is ending the group."""
+    """What the script has sent. Any of its `ending_signals`, such as SIGTERM to a child, means that the group ends."""
     commands: ScriptCommands = field(default_factory=ScriptCommands)
     """When the script has run a subprocess, which may have been `pkill`."""
     killed_ranks: set[int] = field(default_factory=set)
@@ -119,13 +119,14 @@ class SpawnedGroup:
                 self.signals.record(note["name"], note["pid"], sender if is_member else None, self.children, now)
 
     def record_exit(self, child: WorkerRecord) -> None:
-        """Add a child that has died of a signal to `killed_ranks`, unless zrun or the script has probably caused that."""
+        """Add a child that has died of a signal to `killed_ranks`, unless zrun or the script probably caused that."""
         if self.members.get(child.rank) is not child or child.signal is None or ended_by_us(child):
             return
         if self.signals.explain_death_by(child.signal):
             return
-        if Flag.FINISHED not in child.flags:
+        if Flag.FINISHED not in child.flags:  # a kill after its work is done loses nothing
             self.killed_ranks.add(child.rank)
+        # A command such as `pkill` may have sent the signal, unless the kernel's OOM killer is known to have.
         if child.signal in ENDING_SIGNALS and self.commands.may_run_at(child.ended_unix) and not child.oom:
             self.killed_during_command.add(child.rank)
 
@@ -235,5 +236,6 @@ def _is_in_collective(worker: WorkerRecord) -> bool:
 
 
 def _is_waiting(worker: WorkerRecord) -> bool:
+    """Whether the rank is in a collective, a send or a receive, or its GPU has stalled, as it does in one of those."""
     heartbeat = worker.heartbeat
     return heartbeat is not None and (heartbeat.in_collective or heartbeat.device_stalled)

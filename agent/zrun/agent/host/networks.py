@@ -38,6 +38,7 @@ def choose_address(address: str, known: Mapping[str, str], variables: Mapping[st
     Other networks may be closed to everything but the rendezvous port. `known` is the result of `networks`.
     """
     own = {name: ipaddress.ip_interface(text).ip for name, text in known.items()}
+    # Keep the addresses that other nodes can reach, and that have the IP version of `address`.
     usable = {name: str(ip) for name, ip in own.items() if not ip.is_loopback and (ip.version == 6) == (":" in address)}
 
     gloo = variables.get(GLOO, "")
@@ -45,6 +46,7 @@ def choose_address(address: str, known: Mapping[str, str], variables: Mapping[st
     # Gloo's variable lists exact names, which NCCL's syntax marks with "=".
     chosen = _match(f"={gloo}", usable) or _chosen_for_nccl(nccl, usable, address)
     addresses = [usable[name] for name in chosen]
+    # Change the address only if the user has chosen interfaces, and it is on none of them.
     return addresses[0] if addresses and address not in addresses else address
 
 
@@ -69,9 +71,10 @@ def _match(selection: str, names: Collection[str]) -> list[str]:
 
 
 def rank_variables(plan: LaunchPlan, known: Mapping[str, str], *, explicit: bool = False) -> dict[str, str]:
-    """Variables that select the interface with this node's address; none if the node is alone or it is unknown.
+    """Return the variables that select the interface with this node's address, if it has peers and such an interface.
 
-    NCCL gets one only for an `explicit` interface: it would override nccl.conf and NCCL's preference for InfiniBand.
+    NCCL's variable is set only for an `explicit` choice by the user, because it overrides nccl.conf and NCCL's
+    preference for InfiniBand.
     """
     if plan.nnodes == 1 or plan.node_rank >= len(plan.peers):
         return {}
@@ -83,6 +86,7 @@ def rank_variables(plan: LaunchPlan, known: Mapping[str, str], *, explicit: bool
 
 
 def _with_prefix(address: str, mask: str | None) -> str:
+    """Return "10.0.0.5/24" for the mask 255.255.255.0, or "" if either is invalid. A zone like `%eth0` is dropped."""
     try:
         bits = int(ipaddress.ip_address(mask or "")).bit_count()
         return str(ipaddress.ip_interface(f"{address.partition('%')[0]}/{bits}"))

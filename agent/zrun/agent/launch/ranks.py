@@ -36,7 +36,7 @@ from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, NO_PRELOAD, WANTED
 
 _TRIES: Final = 8
-"""Standby failures allowed while an attempt waits."""
+"""A launch is refused after this many lost standbys or failed activations."""
 
 
 class RankLauncher:
@@ -244,7 +244,7 @@ class RankLauncher:
         return None
 
     def _on_activated(self) -> e.NodeEvent | None:
-        """The store is now listening, so the other nodes may learn its port."""
+        """The store is now listening. If this node hosts it for other nodes, they may now learn its port."""
         launch = self._launch
         if launch is not None and launch.must_use_standbys and launch.advertised_port:
             return launch.make_launched_event()

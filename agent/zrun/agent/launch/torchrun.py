@@ -111,7 +111,7 @@ def device_selection(spec: JobSpec, submitted: Mapping[str, str]) -> str | None:
 
 def count_local_ranks(spec: JobSpec, plan: LaunchPlan, gpus: int) -> int:
     """Return the number of ranks on this node, from the plan or the hardware. Raises LaunchError."""
-    if plan.nproc > 0:
+    if plan.nproc > 0:  # 0 leaves the number to this node, as for `nproc_per_node: gpu`
         return plan.nproc
     gpus = gpus if plan.devices is None else len(plan.devices)
     if spec.nproc_per_node == "cpu":
@@ -237,18 +237,18 @@ def create_heartbeats(paths: AttemptPaths, ranks: list[int]) -> None:
 
 def find_rank_packages() -> dict[str, Path]:
     """Map each rank-side package to its directory."""
-    specs = {package: importlib.util.find_spec(f"zrun.{package}") for package in RANK_PACKAGES}
+    modules = {package: importlib.util.find_spec(f"zrun.{package}") for package in RANK_PACKAGES}
     return {
-        package: Path(spec.submodule_search_locations[0])
-        for package, spec in specs.items()
-        if spec is not None and spec.submodule_search_locations
+        package: Path(module.submodule_search_locations[0])
+        for package, module in modules.items()
+        if module is not None and module.submodule_search_locations
     }
 
 
 def users_code(spec: JobSpec) -> UserCode:
     """Return a matcher for the user's own frames in a rank's stack."""
     script_dir = Path(spec.workdir)
-    if spec.run and not spec.run[0].startswith("-"):
+    if spec.run and not spec.run[0].startswith("-"):  # a script's path, and not `-m package`
         script_dir = (script_dir / spec.run[0]).parent
     return UserCode((folder(script_dir),), tuple(folder(place) for place in find_rank_packages().values()))
 

@@ -74,6 +74,7 @@ class Waiting:
 
         source, line = _user_source(stack)
         line_text = "".join(source.split("\n")[line - 1 : line])  # empty if the source or the line is unknown
+        # gRPC binds its socket in native code, so `listens` might take that socket for torch's.
         runs_grpc_server = "grpc/_server.py" in stack
         if runs_grpc_server or listens([pid, *procfs.descendants(pid)], bound):
             stall.reason = Wait.LISTENS
@@ -106,7 +107,7 @@ class Waiting:
 
 
 def listens(family: Iterable[int], bound: Collection[int]) -> bool:
-    """Whether one of the processes serves connections for the script.
+    """Whether one of the `family`, the pids of a rank and its descendants, serves connections for the script.
 
     A listening socket counts if Python code has bound it, so that its inode is in `bound`. One that native code has
     bound counts too if it is a TCP socket, unless it may be torch's own.
@@ -191,8 +192,8 @@ def _user_source(stack: str) -> tuple[str, int]:
 def _pollers(pid: int, stack: str) -> list[int]:
     """Return the pids whose wake-ups count as polling.
 
-    A rank that waits for a DataLoader, in `_try_get_data`, always polls, and so do the loader's workers. In that case
-    only the descendants that are in a call of sleep count.
+    A rank that waits for a DataLoader, in `_try_get_data`, wakes up regularly even in a real hang, and so do idle
+    workers. In that case only the descendants that are in a call of sleep count, as when a dataset waits for a file.
     """
     if "_try_get_data" not in stack:
         return [pid]

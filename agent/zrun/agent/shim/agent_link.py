@@ -21,7 +21,7 @@ KEEPALIVE_S: Final = 1.0
 SEND_TIMEOUT_S: Final = 1.0
 """An agent that leaves the socket buffer full for this long counts as gone."""
 UNREAD_BYTES: Final = 4096
-"""Keepalives stop at this backlog, to leave room for rank exits while the agent is stalled."""
+"""The shim's keepalives stop at this backlog, to leave room for rank exits while the agent is stalled."""
 OUTLIVE_S: Final = 600.0
 """How long the snapshots are kept for a stalled agent after its ranks were killed."""
 LARGEST_LINE: Final = 16 << 20
@@ -30,11 +30,13 @@ LARGEST_LINE: Final = 16 << 20
 class AgentLink:
     """Exchanges messages with the agent, and times its silence.
 
-    `control` is the socket for requests and messages, and `keepalives` a pipe that the agent writes to. If the
-    agent closes either one, it is gone: the shim kills everything, and exits. If it only stalls:
+    `control` is the socket for the agent's requests and the shim's messages. `keepalives` is a pipe on which the agent
+    shows that it is alive. If the agent closes either one, it is gone: the shim kills everything, and exits.
 
-    1. The shim waits until the agent has been silent for `_lease_s`, or until the node's lease with the coordinator
-       runs out. Meanwhile, `_renewer` tries to renew that lease in the agent's place.
+    Two leases limit a mere stall. The *agent's lease* (`_lease_s`) is how long it may be silent towards the shim. The
+    *node's lease* is how long the node may be silent towards the coordinator. If the agent stalls:
+
+    1. The shim waits until either lease runs out. Meanwhile, `_renewer` tries to renew the node's in the agent's place.
     2. It sends "ending", and kills the ranks.
     3. If the agent has asked for it, the shim stays for up to OUTLIVE_S to keep the ranks' snapshots, and starts no
        rank. Otherwise it exits.
@@ -113,10 +115,10 @@ class AgentLink:
     # Stalls
 
     def set_lease(self, lease_s: float, *, outlives_ranks: bool) -> None:
-        """Apply a "lease" request, with which the agent also acknowledges a kill."""
+        """Apply a "lease" request, which sets the agent's lease, and also acknowledges a kill."""
         self._lease_s = lease_s
         self.outlives_ranks = outlives_ranks
-        if self.awaits_acknowledgement:  # the lease of the killed ranks is void
+        if self.awaits_acknowledgement:  # the node's lease was for the ranks that have been killed
             self._renewer = None
         self.awaits_acknowledgement = False
 
@@ -139,7 +141,7 @@ class AgentLink:
 
     def check_stall(self) -> float:
         """Return the length of a lease that has run out, so that the ranks must be killed now, or else 0."""
-        if self.awaits_acknowledgement:
+        if self.awaits_acknowledgement:  # the ranks are dead already, and only their snapshots are being kept
             if self._clock.elapsed_s >= self._last_message_at + OUTLIVE_S:
                 self.why_gone = self.why_gone or "the agent is still unresponsive"
             return 0.0
@@ -147,6 +149,7 @@ class AgentLink:
         exceeded_s = self._renewer.poll() if self._renewer is not None else 0.0
         if self._clock.elapsed_s >= self._last_message_at + self._lease_s:
             exceeded_s = self._lease_s
+        # If the agent is gone, the shim kills everything in any case.
         return 0.0 if self.why_gone else exceeded_s
 
     def await_acknowledgement(self) -> None:

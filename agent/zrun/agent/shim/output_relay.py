@@ -7,7 +7,7 @@ The output carries *markers*, which say to which step the following lines belong
 would wake the shim even if the rank prints nothing. So a rank may leave its marker in a *slot*, a small file in memory,
 and the shim puts it in front of the next output.
 
-An empty frame tells the console that a stream has opened or closed.
+Sending the console empty output, `b""`, tells it that a stream has opened or closed.
 """
 
 import contextlib
@@ -122,7 +122,8 @@ class _Stream:
 
         marker = os.pread(self._slot, LONGEST, 0).rstrip()
         piece = os.read(self.outlet, _PIPE_BYTES)
-        # Output of another thread or process can arrive while the rank writes the slot, which is then torn.
+        # Leave out a marker that was passed on already, or that is half written. The latter happens if output of
+        # another thread or process arrives just while the rank writes the slot.
         if marker == self._marker or not is_mark(marker):
             return piece
         self._marker = marker
@@ -178,8 +179,8 @@ class OutputRelay:
         try:
             with self._lock:
                 for local_rank, rank in enumerate(ranks):
-                    for stream, channel in zip((STDOUT, STDERR), self._link.channels(local_rank), strict=True):
-                        self._add(folder, Source(attempt, rank, local_rank, stream), channel)
+                    for stream_id, channel in zip((STDOUT, STDERR), self._link.channels(local_rank), strict=True):
+                        self._add(folder, Source(attempt, rank, local_rank, stream_id), channel)
         except (OSError, termios.error) as error:
             self.close_streams(announce=False)
             raise OSError(*error.args) from error
@@ -195,8 +196,8 @@ class OutputRelay:
                 if any(opened.source.rank == rank for opened in self._streams.values()):
                     return
                 # On a job's only node, the local rank equals the rank.
-                for stream, channel in zip((STDOUT, STDERR), self._link.channels(rank), strict=True):
-                    self._add(folder, Source(attempt, rank, rank, stream), channel)
+                for stream_id, channel in zip((STDOUT, STDERR), self._link.channels(rank), strict=True):
+                    self._add(folder, Source(attempt, rank, rank, stream_id), channel)
                 for opened in self._streams.values():
                     if opened.source.rank == rank:
                         self._link.send(opened.source, b"")
@@ -254,6 +255,7 @@ class OutputRelay:
                     if self._link.has_unsent:
                         events |= select.POLLOUT
                     poller.register(self._link.socket, events)
+                # Read the ranks' output only while the console keeps up. Otherwise their pipes fill, and they wait.
                 if not self._link.congested:
                     poller.register(self._readable, select.POLLIN)
             poller.poll(_TICK_S * 1000)

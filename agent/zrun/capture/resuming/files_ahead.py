@@ -51,11 +51,13 @@ class FilesAhead:
 
     def begin(self, step: int, refuse: Callable[[RefusalError], NoReturn], is_exempt: Callable[[str], bool]) -> None:
         """Watch the files that are ahead of the state of `step`. Call it once all ranks have put their files back."""
-        changes = (entry for entry in self.earlier_changes if entry["at"] is not None)  # old releases recorded logs too
+        # Old releases also recorded log files, without a step. Those never count as ahead.
+        changes = (entry for entry in self.earlier_changes if entry["at"] is not None)
         # A change `at` a later step is ahead. A change at `step` itself may have come before or after the state was
         # taken. It is ahead if the latest state before it, `after`, was already that of `step`.
         later = (entry for entry in changes if entry["at"] > step or entry["after"] >= step)
-        for entry in sorted(later, key=lambda entry: -entry["at"]):  # the earliest change counts
+        # Go from the latest change to the earliest, so that each file ends up with its earliest.
+        for entry in sorted(later, key=lambda entry: -entry["at"]):
             path = Path(entry["path"])
             self.files[path] = _Ahead(entry["at"], _version_of(path), entry.get("existed", True))
         self.earlier_changes = []
@@ -88,8 +90,8 @@ class FilesAhead:
         the failure, as when it polls for a file.
         """
         # The change may have been recorded for the file's whole folder.
-        is_wrong = any(map(self._is_ahead, (path, path.parent))) and path.exists()
-        if is_wrong and self._refuse is not None and not self._is_exempt(path.name):
+        reads_future_content = any(map(self._is_ahead, (path, path.parent))) and path.exists()
+        if reads_future_content and self._refuse is not None and not self._is_exempt(path.name):
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
 
     def _before_listing(self, folder: Path) -> None:
@@ -97,6 +99,7 @@ class FilesAhead:
         if any(frames.module_of(frame).startswith("importlib") for frame in frames.callers(sys._getframe())):  # noqa: SLF001 - documented
             return
         for path, ahead in self.files.items():
+            # A listing shows only names, so it differs for a created or deleted file, but not for a replaced one.
             if path.parent == folder and ahead.existed != path.exists() and self._is_ahead(path):
                 self._has_warned = True
                 change = "deleted" if ahead.existed else "created"
@@ -109,6 +112,7 @@ class FilesAhead:
         if not isinstance(error, (FileExistsError, FileNotFoundError)) or not isinstance(error.filename, (str, Path)):
             return None
         failed_path = Path(error.filename).resolve()
+        # The failed path may be a folder above the file, as when `mkdir("step-120")` meets `step-120/model.pt`.
         if not any(path.is_relative_to(failed_path) and self._is_ahead(path) for path in self.files):
             return None
         return RefusalError(f"the loop fails at {failed_path}, which was changed after zrun's state")

@@ -35,7 +35,7 @@ class LoadedState:
     `compare` once the script has arrived. `release` then frees the copies.
 
     Args:
-        loop: The script's training loop. Its `state.loaded_state` has what was read from the save.
+        loop: The script's training loop, with the values that were read from the save.
         components: The models and optimizers.
         followed: The script's *passes*, each of which is one iteration over a DataLoader.
         refuse: Ends the attempt.
@@ -59,7 +59,7 @@ class LoadedState:
         self.rng_states = rng.capture()
         """The states of the global random generators, as they were loaded."""
         self._weights = components.record_loaded_state()
-        """Checksums of the weights and copies of the buffers, to notice or undo what the epoch's start does."""
+        """Checksums of the weights and copies of the buffers, to notice or undo what the prologue does."""
         if not loop.state.loaded_state:
             raise RefusalError("the state has no variables")
         self._stored = loop.state.loaded_state
@@ -107,20 +107,20 @@ class LoadedState:
         self._passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
 
     def undo_prologue(self) -> None:
-        """Undo what the start of the epoch has done to the models' buffers and the random generators."""
+        """Undo what the prologue has done to the models' buffers and the random generators."""
         self._components.undo_prologue(self._weights)
         rng.apply(self.rng_states)
 
     def compare(self, scopes: list[Scope]) -> None:
         """Raise RefusalError if the variables, torch's global settings or the environment differ from the saved."""
-        named_components = names_by_id(self._components.saved_objects_by_name())
-        comparison = GraphComparison(self.graph, self._script_code, named_components, was_edited=self.was_edited)
+        component_names = names_by_id(self._components.saved_objects_by_name())
+        comparison = GraphComparison(self.graph, self._script_code, component_names, was_edited=self.was_edited)
         if differences := comparison.compare(scopes):
             path, problem = differences[0]
             others = f", and {len(differences) - 1} more differ" if differences[1:] else ""
             raise refuse_value(path, problem + others)
-        now = self._state.describe_surroundings()
-        if (name := surroundings.first_difference(self.facts.surroundings, now)) is not None:
+        live_surroundings = self._state.describe_surroundings()
+        if (name := surroundings.first_difference(self.facts.surroundings, live_surroundings)) is not None:
             raise RefusalError(f"{name} is not as it was")
 
     def continue_history(self) -> None:

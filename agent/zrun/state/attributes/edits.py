@@ -1,9 +1,9 @@
-"""Keeps a resume from undoing an edit of the script in silence.
+"""Keeps a resume from silently undoing an edit of the script.
 
-Each saved attribute carries an *outline* of the value that the script's set-up gave it. If the restarted script gives
-it another, the user has edited it, and the three are merged like three versions of a file.
+Each saved attribute carries an *outline*, a short description of the value that the script's set-up gave it. If the
+restarted script gives it another value, the user has edited it. A three-way merge then decides what to restore.
 
-The three are the `old` outline, the `new` outline and the `saved` value. For a plain attribute:
+Its inputs are the `old` outline, the `new` outline and the `saved` value. For a plain attribute:
 
     old      new      saved   result
     0.1      0.1      0.05    0.05, because nothing was edited
@@ -41,13 +41,14 @@ def outline(value: Any, depth: int = _MAX_DEPTH) -> dict[str, Any]:
         return {"kind": "sequence", "shape": [len(value)]}
     if not isinstance(value, dict):
         return {"kind": "set" if isinstance(value, (set, frozenset)) else "other"}
+    # A dict that is too deep, too large or has unusual keys gets no entries, so an edit inside it goes unnoticed.
     if not depth or len(value) > _MAX_KEYS or not all(type(key) in {str, int} for key in value):
         return {"kind": "dict"}
     return {"kind": "dict", "entries": {key: outline(item, depth - 1) for key, item in value.items()}}
 
 
 def is_complete(described: dict[str, Any]) -> bool:
-    """Whether an outline tells the whole value, so that an equal one rules an edit out."""
+    """Whether an outline tells the whole value, as for 0.1, None or [], so that an equal one rules an edit out."""
     if "entries" in described:
         return all(map(is_complete, described["entries"].values()))
     return "number" in described or "none" in described or described.get("shape") == [0]

@@ -43,7 +43,7 @@ class Unsavable:
     def report(self, entry: Found, reason: str, *, framework_restores: bool = False) -> None:
         """Report an attribute that cannot be saved, or give up saving if the framework's checkpoint restores it.
 
-        The `entry` has a `path` such as `callback.meter.lock`, and the `key` `lock`. `reason` begins with that name.
+        The `entry` has a `path` such as `callback.meter.lock`, and the `key` `lock`. `reason` begins with that key.
         """
         owner = owner_of(entry)
         label = type(owner).__name__
@@ -70,9 +70,8 @@ class Unsavable:
         `is_late` if training has created it. A restart must then build it, which needs records of all its attributes.
         """
         if not survey.is_complete and self.reports_risks:
-            last_path = next(
-                reversed(survey.partly_examined_values)
-            )  # the last place at which the walk has hit a limit
+            # Name the last place at which the walk has hit a limit.
+            last_path = next(reversed(survey.partly_examined_values))
             message = f"the script holds too many objects, so the attributes in {last_path} are not saved"
             FoundRisk(Risk.STATE_NOT_SAVED, message, HINT).report(current_rank())
 
@@ -82,12 +81,12 @@ class Unsavable:
             if entry.holder is None or isinstance(owner, nn.Module) or not is_late(path, owner):
                 continue
             paths = (f"{path}.{name}" for name in attributes_of(owner))
-            lacking = [
+            unsaved_paths = [
                 member_path
                 for member_path in paths
                 if member_path not in records and not self._finder.is_exempt(member_path, owner)
             ]
-            if lacking or not can_be_built(type(owner)):
+            if unsaved_paths or not can_be_built(type(owner)):
                 # The object may be an item, as in `self.meters[0]`. Report the nearest attribute, here `meters`.
                 attribute = next(holder for holder in (entry, *entry.holders()) if holder.is_attribute)
                 reason = f"{attribute.key} has a {type(owner).__name__} that is created after the first step"

@@ -28,6 +28,7 @@ _listeners: list[Callable[[Any], None]] = []
 
 def _hook(module: nn.Module, args: Any, kwargs: Any = None) -> None:
     """A plain function, so that a model can be copied or pickled while it is attached."""
+    # A forward pass without gradients is an evaluation, so the hook stays for the training's.
     if not torch.compiler.is_compiling() and torch.is_grad_enabled():
         _detach(module)
         if _listeners:
@@ -76,7 +77,8 @@ class Inputs:
             vars(model)["_forward_pre_hooks"][_HOOK_ID] = _hook
 
     def step_done(self) -> None:
-        # The hook has not fired in a whole step, so the script does not call the model itself. Give up sampling.
+        # The hook has not fired in a whole step, as when the script calls only the model's submodules. Give up
+        # sampling, which leaves the model's inputs out of the audit.
         if _listeners:
             self.detach()
             self._models = []
@@ -88,6 +90,7 @@ class Inputs:
 
     def _observe(self, arguments: Any) -> None:
         self.detach()
+        # A tensor with a `grad_fn` was computed from weights, so it would not show whether the data is the same.
         tensors = [leaf for leaf in islice(leaves(arguments), _MAX_LEAVES) if is_dense(leaf) and leaf.grad_fn is None]
         if not tensors or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return

@@ -46,7 +46,7 @@ def has_custom_hooks(owner: Any) -> bool:
     hooks = []
     for table in filter(None, map(attributes.get, _HOOKS + _PRE_HOOKS)):
         hooks += table.values()
-    if "state_dict" in attributes:
+    if "state_dict" in attributes:  # as after `model.state_dict = ...`
         hooks.append(attributes["state_dict"])
     return not all(map(_is_from_known_package, hooks))
 
@@ -85,12 +85,12 @@ class CustomState:
         # `encode` returns JSON with a unique name in the place of each tensor, and adds those tensors to this dict.
         tensors: dict[str, torch.Tensor] = {}
         problems = []
-        for entry, value in state.items():
-            if entry in self._standard:
+        for entry_key, value in state.items():
+            if entry_key in self._standard:
                 continue
             count_before = len(tensors)
             try:
-                entries.append([encode(entry, self.key), encode(value, f"{self.key}/{entry}", tensors)])
+                entries.append([encode(entry_key, self.key), encode(value, f"{self.key}/{entry_key}", tensors)])
             except CheckpointError as error:
                 # The user knows the owner's name, but not the prefix "custom/".
                 problems.append(str(error).replace(self.key, self._name, 1))
@@ -107,7 +107,7 @@ class CustomState:
     def load(self, source: CheckpointReader, live: Mapping[str, torch.Tensor]) -> None:
         """Pass the saved state to the owner's load_state_dict(). `live` has the tensors restored so far, by name."""
         saved = source.values.get(self.key)
-        if saved is None:
+        if saved is None:  # the owner had no custom state at the save
             return
 
         # The owner's present tensors serve as templates, which show how to shard the loaded ones. `encode` is called
@@ -129,7 +129,7 @@ class CustomState:
         # `state` still has the owner's standard entries, which have been restored by name already.
         state.update(decode(saved["entries"], load_tensor))
         load = self._owner.load_state_dict
-        if "strict" in inspect.signature(load).parameters:
+        if "strict" in inspect.signature(load).parameters:  # a module's has it, and an optimizer's does not
             load(state, strict=False)
         else:
             load(state)

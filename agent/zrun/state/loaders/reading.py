@@ -238,6 +238,7 @@ class EpochReader:
 
     def _restore_other_loaders(self, saved: SavedEpoch) -> None:
         if "others" in saved:
+            # Missing generators need no warning if the reads are seeded, or if an earlier release has saved none.
             self._others.restore(saved["others"], quietly=self._seeded or "workers" not in saved)
         other_generators = saved.get("own_of_others", {})
         for name, loader in self._others.find(list(other_generators)).items():
@@ -247,10 +248,10 @@ class EpochReader:
         """Make the epoch shuffle as before, and prepare the loader's workers for the batches that it will skip."""
         self._start = GeneratorRecord(self._places, saved["start"])
         self._return_to_start(saved)
-        position = _skipped_by_resume(saved["batches"])
+        unread = _skipped_by_resume(saved["batches"])
         # Workers that skip 97 batches miss the random draws for those. So `plan` has them begin with the generators
         # that they had after batch 97. It returns False if those were not saved.
-        self.knows_workers = len(self._workers) == 1 and self._workers[0].plan(position)
+        self.knows_workers = len(self._workers) == 1 and self._workers[0].plan(unread)
 
     def _return_to_start(self, saved: SavedEpoch) -> None:
         assert self._start is not None
@@ -261,7 +262,8 @@ class EpochReader:
     def seek(self) -> None:
         """Pass over most of the trained batches of a stream. Call before the first read, then `replay`. Collective."""
         if (saved := self._restored) is not None:
-            # Of 100 batches, pass over 97, and leave 3 to `replay`. If `move_to` has emptied "recent", pass over 99.
+            # Of 100 batches, pass over 97, and leave 3 to `replay`. After a change of the global batch, there are no
+            # recorded reads ("recent") to repeat, so pass over 99.
             unread = max(0, saved["batches"] - len(saved["recent"]) - 1)
             if self.cursor.seek(unread, partial(self._undo_seek, saved)):
                 self.batches = unread
@@ -305,6 +307,7 @@ class EpochReader:
         """Whether the batches before `target` may be left unread."""
         # Skipping would not advance the workers' generators. If their states are unknown, a short way is read again.
         rereads = self._has_workers and not self.knows_workers and target <= _REREAD_WITH_WORKERS
+        # A loader that has a cursor is moved by `seek` instead.
         return not (rereads or self.cursor.is_used)
 
     def _read_up_to(
@@ -352,7 +355,7 @@ class EpochReader:
         earlier_skips = seeder.skip_request_count
         with seeder.skipping(unread):
             self.read(iterator.__next__)
-        if seeder.skip_request_count > earlier_skips:  # otherwise it is a stream, or was created earlier
+        if seeder.skip_request_count > earlier_skips:  # it skips nothing in a stream, or in a pass that began earlier
             self.batches += unread
 
     def _end_plans(self) -> None:
@@ -372,7 +375,7 @@ class EpochReader:
         differs = self.batches != saved["batches"] or last_batch.differs(self._last_batch, saved["digest"])
         if has_given_up:
             self._report_other_order()
-        elif differs and not self.cursor.has_reported_risk:
+        elif differs and not self.cursor.has_reported_risk:  # after a doubtful seek, the cursor has warned already
             self._report_difference()
         elif self.cursor.outcome.quality == Quality.EXACT and saved["digest"] is not None:
             # Report that the resumed data was checked, and is as recorded.

@@ -1,4 +1,4 @@
-"""Finds and deletes the checkpoints that zrun has written unasked. cache.py decides when.
+"""Finds and deletes the *cache*: the checkpoints that zrun has written unasked. cache.py decides when.
 
 A checkpoint stays if it is pinned, if `zrun save` has requested it, or if someone has added files to it. Requests are
 kept in the *ledger*, a record of events that all ranks and later attempts read.
@@ -24,7 +24,10 @@ DELETED: Final = "cache-deleted"
 
 
 class CacheContents:
-    """The cache's checkpoints in `directory`, and its events. The `guard` turns a failed deletion into a warning."""
+    """The cache's checkpoints in `directory`, and its events. The `guard` turns a failed deletion into a warning.
+
+    `may_delete` is False if the directory's checkpoints are the user's, and no cache.
+    """
 
     def __init__(self, context: RankContext, directory: StoragePath, guard: Guard, *, may_delete: bool) -> None:
         self._may_delete = may_delete

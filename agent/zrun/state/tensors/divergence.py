@@ -53,6 +53,7 @@ class WeightWatch:
             if shard.name not in weights or not groups:
                 continue
             if len(groups) == 1:  # equal on all ranks that hold it
+                # Equal at first may only mean an equal seed. Still equal after an update means synchronized.
                 first_checksum = self._first_sums.setdefault(shard.name, checksum)
                 if checksum != first_checksum:
                     self._synced_by_script.add(shard.name)

@@ -41,7 +41,7 @@ def hook_subprocess(hooks: Patches) -> None:
 
 def _report_exit(process: Any, *_: Any, **__: Any) -> Observation:
     """Report a rank's status if the hooked call, which runs at the `yield`, has just learned it."""
-    if process.returncode is not None:
+    if process.returncode is not None:  # an earlier call has learned it
         return
     yield
     if process.returncode is not None and _is_rank(process.pid):
@@ -55,6 +55,7 @@ def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
         # A pid of 0 or less addresses a process group, or all processes.
         _report_signal(pid, number, is_for_many=event == "os.killpg" or pid <= 0)
     elif has_spawned_group() and not _is_rank(os.getpid()):
+        # The other events announce a command. It is reported once there are ranks to kill, unless a rank runs it.
         _note(RankEventKind.COMMAND_STARTED, waits=_waits_for_command(event))
 
 

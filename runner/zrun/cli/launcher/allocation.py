@@ -3,8 +3,8 @@
 A Backend has the coordinator's address, and says how the agents are started. `select_backend` makes it for a launch,
 and `restore_backend` for `zrun resume`.
 
-The module begins with what else a launch inside a Slurm allocation needs. `fit_to_allocation` checks the job's size
-before the start, and `code_for_slurm` decides after the end whether the job is requeued.
+Two more functions serve a launch inside a Slurm allocation. `fit_to_allocation` checks the job's size before the start,
+and `code_for_slurm` decides after the end whether the job is requeued.
 """
 
 import shlex
@@ -79,6 +79,7 @@ def requeue_after_hardware_fault(folder: RunFolder) -> None:
         for incident in verdict["incidents"]
         if incident["class"] == "hardware" and incident["attempt"] >= furthest_attempt
     }
+    # If node after node fails without progress, the job itself is the more likely cause.
     if len(failed_nodes) > MAX_REQUEUES_WITHOUT_PROGRESS:
         console.say(f"zrun: not requeuing the job: it failed on {len(failed_nodes)} nodes without progress")
         return
@@ -98,22 +99,22 @@ def code_for_slurm(code: int, folder: RunFolder) -> int:
 
     # Count the attempts that were preempted since the job last reached a new step.
     highest_step = 0
-    stalled = 0
+    stalled_count = 0
     for attempt in read_verdict(folder)["attempts"]:
         reached = attempt["last_step"] or 0
         # If zrun sees no steps in a script, it cannot tell whether the attempt has stalled.
         has_no_steps = attempt["first_step"] == 0
         if reached > highest_step or has_no_steps:
             highest_step = max(highest_step, reached)
-            stalled = 0
+            stalled_count = 0
         elif attempt["outcome"] == "preempted":
-            stalled += 1
+            stalled_count += 1
 
-    if code != Exit.PREEMPTED or stalled < MAX_REQUEUES_WITHOUT_PROGRESS:
+    if code != Exit.PREEMPTED or stalled_count < MAX_REQUEUES_WITHOUT_PROGRESS:
         return code
     console.say(
-        f"zrun: not requeuing the job: it reached the time limit {stalled} times without completing a step; request "
-        "more time than startup plus `preempt.grace`"
+        f"zrun: not requeuing the job: it reached the time limit {stalled_count} times without completing a step; "
+        "request more time than startup plus `preempt.grace`"
     )
     return Exit.TIMED_OUT
 

@@ -35,6 +35,7 @@ def escape_control_characters(text: str) -> str:
     texts = [_UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode(), part) for part in parts[::2]]
     colours = [part if keeps_colours else "" for part in parts[1::2]]
     joined = "".join(plain + colour for plain, colour in zip(texts, [*colours, ""], strict=True))
+    # End with a reset, so that a colour which the job has left on does not run into the next line.
     return f"{joined}\x1b[0m" if keeps_colours and colours else joined
 
 
@@ -59,7 +60,8 @@ def prepare_streams() -> None:
     for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         stream = getattr(sys, name)
         if stream is None:
-            handle = os.open(os.devnull, os.O_RDWR)  # takes the lowest free descriptor, so that no later file can
+            # This takes the lowest free descriptor. Otherwise the next opened file would get it, and the output too.
+            handle = os.open(os.devnull, os.O_RDWR)
             setattr(sys, name, os.fdopen(handle, "w" if descriptor else "r", closefd=False))
         elif descriptor and getattr(stream, "errors", "") in {"strict", "surrogateescape"}:
             stream.reconfigure(errors="backslashreplace")

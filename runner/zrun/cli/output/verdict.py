@@ -41,7 +41,11 @@ _FileCheck = Callable[[str], bool]
 def format_verdict(
     status: JobVerdict, run_dir: str, command: str = "", is_deleted: _FileCheck | None = None
 ) -> list[str]:
-    """Format the verdict from verdict.json or a finished job's status. `command` is the one that the user typed."""
+    """Format the verdict from verdict.json or a finished job's status.
+
+    `command` is the one that the user typed. For a remote job, `run_dir` is no path, but the text `zrun logs JOB`.
+    Paths for which `is_deleted` holds are not shown.
+    """
     fatal = _find_fatal_incident(status)
     if fatal is not None and command_exit_status(status):
         return _format_own_exit(status, fatal, run_dir, is_deleted)
@@ -80,7 +84,7 @@ def format_ending(
 
 
 def command_exit_status(status: JobVerdict) -> int:
-    """Return the status with which a command has chosen to end, or 0."""
+    """Return the status with which a command has chosen to end, as by `exit 3` in its shell script, or else 0."""
     fatal = _find_fatal_incident(status)
     return (fatal["exit_code"] or 0) if fatal is not None and fatal["class"] == FaultClass.EXIT else 0
 
@@ -119,7 +123,7 @@ def _format_places(
 ) -> list[str]:
     """Say where the logs, the evidence and a failed job's checkpoint are. Paths are not truncated."""
     places = {"logs": _log_path(run_dir, fatal, status)}
-    if fatal is not None and run_dir.startswith("/"):
+    if fatal is not None and run_dir.startswith("/"):  # a remote job has no folder to point to
         places["evidence"] = f"{run_dir}/incidents/{fatal['id'] or 1:04d}"
     if is_deleted is not None:
         places = {label: path for label, path in places.items() if not is_deleted(path)}
@@ -151,6 +155,7 @@ def _format_next(status: JobVerdict, command: str) -> list[str]:
         return []
     prefix = f"  {'next':<{LABEL_WIDTH}}"
     hint = status["hint"] or f"zrun resume {status['job']}"
+    # `spell_out` changes only a hint that asks for the same command again, to which it adds that command.
     if command and (spelled := spell_out(hint, command)) != hint:
         return [prefix + escape_control_characters(spelled)]  # whole and on one line, so that it can be copied
     return wrapped(prefix, hint)
@@ -182,6 +187,7 @@ def _log_path(run_dir: str, fatal: IncidentSummary | None, status: JobVerdict) -
     """Return the path of the failed rank's log, or else of the last attempt's logs."""
     attempts = status["attempts"]
     last = (attempts[-1]["attempt"] or len(attempts)) if attempts else 0
+    # With `paths`, the ranks have taken different ways through the script, which no single rank's log shows.
     if fatal is not None and fatal["rank"] is not None and not fatal["paths"]:
         return f"{run_dir}/logs/attempt-{fatal['attempt'] or last}/rank-{fatal['rank']}.jsonl"
     return f"{run_dir}/logs/attempt-{last}/" if last else run_dir

@@ -20,15 +20,13 @@ def restore_job(cluster: Cluster, n: int, saved_state: SavedState) -> None:
     number, at, wall = saved_state.opened
     entry = Entry(number, saved_state.submitted.job, at, wall, saved_state.submitted)
     job = cluster.environments.open(entry, cluster.file_writer, cluster.node_table, cluster.clock, saved_state)
-    job.restored_event_number = job.last_event_number = (
-        n  # `last_event_number` is the newest event that the job's machine has handled
-    )
+    job.restored_event_number = job.last_event_number = n
     cluster.jobs[job.id] = job
     cluster.update_live(job)
 
 
 def finish_replay(cluster: Cluster, last_n: int) -> None:
-    """Finish the replay: sort jobs by submission and rebuild the `order_book` of the nodes' orders."""
+    """Finish the replay at event `last_n`: sort the jobs by submission, and rebuild the nodes' orders."""
     cluster.pipeline.committed_n = cluster.pipeline.last_n = last_n
     cluster.jobs = dict(sorted(cluster.jobs.items(), key=lambda pair: pair[1].submission_stamp))
     cluster.unfinished_jobs = {name: job for name, job in cluster.jobs.items() if name in cluster.unfinished_jobs}
@@ -45,13 +43,14 @@ def begin(cluster: Cluster) -> None:
         _restore_allocation(cluster, job)
         _expect_nodes(cluster, job)
         job.views.restore_from_verdict(job.run_files.read_verdict())
+        # Do not recreate the folder of a finished run that the user has deleted.
         if not (job.state.has_ended and job.run_files.is_folder_deleted):
             job.run_files.write_verdict()
     cluster.emit(None, CoordinatorStarted(CURRENT_POLICY))
 
 
 def _restore_allocation(cluster: Cluster, job: JobRecord) -> None:
-    """Give the job back the nodes that it occupies. `allocated_nodes` has a job's nodes, and `jobs_by_node` a node's jobs."""
+    """Give an unfinished job back the nodes that it occupies."""
     job.allocated_nodes = occupied_nodes(job.state) if job.id in cluster.unfinished_jobs else {}
     for name in job.allocated_nodes:
         cluster.jobs_by_node.setdefault(name, set()).add(job.id)
@@ -62,6 +61,7 @@ def _expect_nodes(cluster: Cluster, job: JobRecord) -> None:
     for name, member in job.state.nodes.items():
         # The job has heard from this node's agent, whose start `boot` identifies, and has not lost the node since.
         if member.boot and not member.gone:
+            # Unlike `clock`, the `silence_clock` hardly advances while the coordinator itself is stalled.
             node_entry = NodeEntry(
                 name, member.boot, reported_at=cluster.silence_clock.now, reported_at_machine_time=cluster.clock.now()
             )

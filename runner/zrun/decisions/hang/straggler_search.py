@@ -32,7 +32,6 @@ class Sample:
 
     step: int
     own_s_by_rank: Mapping[int, float]
-    """Each rank's own time in a step."""
     step_s: float
     time_accounts: Mapping[int, Account] = field(default_factory=dict)
     """How long each rank has spent on data, waits and so on in this window. Empty unless all ranks report that."""
@@ -59,7 +58,7 @@ def find_stragglers(
     """Return the stragglers, given each rank's node and pipeline stages.
 
     Stages differ in their work. So ranks are compared only within their stage, and then the stages with each other.
-    Without a pipeline, all ranks are in the stage ().
+    A rank may run several virtual stages, such as (0, 4). Without a pipeline, all ranks are in the stage ().
     """
     ranks_by_stage: dict[tuple[int, ...], list[int]] = {}
     for rank in sorted(recent[-1].own_s_by_rank):
@@ -91,12 +90,12 @@ def _find_slow_stages(
     ranks without a stage. To reuse the comparison of ranks, ranks 0 and 2 stand in for their stages, each with its
     stage's median time. A slow stand-in is then replaced by all the ranks of its stage.
     """
-    known = {indices: ranks for indices, ranks in stages.items() if indices}
-    stage_samples = [sample.by_stage(known.values()) for sample in recent]
+    real_stages = {indices: ranks for indices, ranks in stages.items() if indices}
+    stage_samples = [sample.by_stage(real_stages.values()) for sample in recent]
     slow = _find_slow(stage_samples)
     return [
         replace(_summarize(ranks[:1], nodes.get(ranks[0], ""), stage_samples), ranks=tuple(ranks), stages=indices)
-        for indices, ranks in known.items()
+        for indices, ranks in real_stages.items()
         if ranks[0] in slow
     ]
 
@@ -106,13 +105,12 @@ def _find_slow_stages(
 
 def _find_slow(recent: Sequence[Sample]) -> set[int]:
     """Return the ranks whose own time is at least MIN_SLOWDOWN times their peers' median in 80 % of the samples."""
-    if any(len(sample.own_s_by_rank) < 2 for sample in recent):
+    if any(len(sample.own_s_by_rank) < 2 for sample in recent):  # a lone rank has no peer to compare with
         return set()
 
     slow = {rank for rank in _find_candidates(recent) if _is_slow(rank, recent)}
-    return (
-        slow if len(slow) <= len(recent[-1].own_s_by_rank) // 2 else set()
-    )  # a slow majority means that the others are fast
+    # If most ranks are slow, they are no stragglers: the others are just fast.
+    return slow if len(slow) <= len(recent[-1].own_s_by_rank) // 2 else set()
 
 
 def _is_slow(rank: int, recent: Sequence[Sample]) -> bool:
@@ -165,7 +163,7 @@ def _lost_fraction(ranks: Sequence[int], sample: Sample) -> float:
 
 
 def _slow_part(ranks: Sequence[int], recent: Sequence[Sample]) -> tuple[str, float]:
-    """Return the part on which the slowest of `ranks` spends the most extra time, and the extra seconds per step."""
+    """Return the part of a step, such as "data", in which the slowest of `ranks` loses most, and the seconds lost."""
     # For each sample, the seconds by which each part exceeds the peers' median, such as {"data": 0.3, "rest": 0.05}.
     extras: list[dict[str, float]] = []
     for sample in recent:
@@ -173,8 +171,8 @@ def _slow_part(ranks: Sequence[int], recent: Sequence[Sample]) -> tuple[str, flo
         if slowest in sample.time_accounts:
             own = _per_step(sample.time_accounts[slowest])
             peers = [
-                _per_step(spent)
-                for rank, spent in islice(sample.time_accounts.items(), _MAX_PEERS)
+                _per_step(account)
+                for rank, account in islice(sample.time_accounts.items(), _MAX_PEERS)
                 if rank not in ranks
             ]
             if peers:

@@ -19,6 +19,7 @@ _NOT_RESTORABLE: Final = re.compile(
 
 def with_error_codes(event: RankEnded, policy: Policy) -> RankEnded:
     """Convert the failures that an old coordinator journaled or an old agent reported."""
+    # A failure stays as it is if both are newer than 0.1.0: the coordinator (V2 or later), and the agent (a "code").
     failures = [
         failure if policy >= Policy.V2 and "code" in failure else upgrade_failure(failure) for failure in event.failures
     ]

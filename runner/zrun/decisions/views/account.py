@@ -28,7 +28,10 @@ COST_PARTS: Final = {
 
 
 def is_notable(incident: IncidentFields, now_s: float | None) -> bool:
-    """Return whether an incident is a fault, or a pause that is long enough to announce."""
+    """Return whether an incident is a fault, or a pause (a `suspicion`) that is long enough to announce.
+
+    An open pause cannot be measured without `now_s`, and is then announced too.
+    """
     until = incident["closed_at_s"] or now_s
     if not incident["suspicion"] or not until:
         return True
@@ -44,7 +47,7 @@ def is_advancing(progress: JobProgress, incidents: Sequence[IncidentFields]) -> 
 
 
 def describe_overdue(progress: Overdue) -> str:
-    """Return `no progress for 1m 45s`, `no step for 20s` if the ranks do something else, or "" if steps follow."""
+    """Return `no progress for 1m 45s`, `no step for 20s` as during an evaluation, or "" if no step is overdue."""
     if progress["no_progress_s"]:
         return f"no progress for {format_duration(progress['no_progress_s'])}"
     return f"no step for {format_duration(progress['no_step_s'])}" if progress["no_step_s"] else ""

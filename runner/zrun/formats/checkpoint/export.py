@@ -88,7 +88,7 @@ def export(
         if problems:
             raise CheckpointError(f"{folder}: {problems[0]}")
 
-        chosen, left_out = _select_tensors(manifest, only_model=only_model)
+        chosen, incomplete = _select_tensors(manifest, only_model=only_model)
         # Of an omitted chunk, which belongs to a frozen tensor, the checkpoint has only the digest.
         omitted = {name for name in chosen if any(chunk.is_omitted for chunk in manifest.tensors[name].chunks)}
         chosen = [name for name in chosen if name not in omitted]
@@ -99,7 +99,7 @@ def export(
             file_sizes = _write_all(unfinished, open_folder, manifest, files, serialize_callback(on_bytes))
             if not only_model:
                 write_json(unfinished / "values.json", _values(manifest), mode=FILE_MODE)
-    return ExportResult(target, manifest.step, file_sizes, len(chosen), left_out, sorted(omitted))
+    return ExportResult(target, manifest.step, file_sizes, len(chosen), incomplete, sorted(omitted))
 
 
 def require_new(target: Path) -> None:
@@ -166,8 +166,8 @@ def _stored_elements(manifest: Manifest, name: str) -> int:
     """Count the elements that the checkpoint stores of a tensor.
 
     A manifest either lists the chunks, or has a catalog that describes them by rule (catalog.py). There, a tensor is
-    `shared` by all ranks, or is one rank's `own_copy_pieces` and named like `running_mean#rank-3`. The catalog describes a shared
-    tensor as several series, each of `length` shards with one shape.
+    either `shared` by all ranks, or is one rank's own copy, with a name like `running_mean#rank-3`. The catalog
+    describes a shared tensor as several series, each of `length` shards with one shape.
     """
     if (catalog := manifest.catalog) is None:
         return sum(math.prod(chunk.shape) for chunk in manifest.tensors[name].chunks)
@@ -212,15 +212,15 @@ def _write_all(
         chunk_moves: list[_Move] = []
         sizes: dict[str, int] = {}
         for file, entries in files.items():
-            target = stack.enter_context((folder / file).open("xb", buffering=0))
+            output = stack.enter_context((folder / file).open("xb", buffering=0))
             header = encode_header(entries, {"format": "pt", "step": str(manifest.step), "job": manifest.job})
-            target.write(header)
+            output.write(header)
             offset = len(header)
             for entry in entries:
                 tensor = manifest.tensors[entry.name]
-                chunk_moves += [_Move(entry.name, tensor, chunk, target.fileno(), offset) for chunk in tensor.chunks]
+                chunk_moves += [_Move(entry.name, tensor, chunk, output.fileno(), offset) for chunk in tensor.chunks]
                 offset += entry.bytes
-            target.truncate(offset)
+            output.truncate(offset)
             sizes[file] = offset
 
         # A checkpoint may have more files than a process can keep open, so they are read in groups.

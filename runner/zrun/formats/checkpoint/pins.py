@@ -43,7 +43,7 @@ def pinned(directory: StoragePath, checkpoints: Sequence[CheckpointInfo]) -> set
         if checkpoint is None:
             continue
         job = checkpoint.manifest.job if checkpoint.manifest else None
-        if _read_job(folder / name) in {None, job}:
+        if _read_job(folder / name) in {None, job}:  # None: the pin is unreadable, or names no job
             pinned_steps.add(checkpoint.step)
     return pinned_steps
 

@@ -28,7 +28,7 @@ _TEMPORARY: Final = re.compile(
 """Matches names such as `tmpab12`, `last.pt.tmp`, `last.pt.part` and `last_temp.pt`."""
 _METRICS: Final = re.compile(r"\.(csv|tsv|jsonl)$|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
 _MAX_VALUES: Final = 100_000
-"""The limit on the number of nested values that `contents_of` looks at."""
+"""The most nested values that `contents_of` looks at. It misses any state in a container that would exceed this."""
 
 
 class Kind(IntEnum):
@@ -57,15 +57,15 @@ def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
     shapes = set()
     queue = list[Any]([value])
     for member in queue:  # grows during the iteration
-        # The tests below recognize an optimizer or its state dict, a container, a module and a tensor, without torch.
+        # This module does not import torch, so it recognizes torch's objects by their attributes.
         names = member if isinstance(member, dict) else getattr(member, "__dict__", ())
-        if "param_groups" in names:
+        if "param_groups" in names:  # an optimizer, or its state dict
             contents |= Holds.OPTIMIZER
         elif isinstance(member, dict | list | tuple) and len(queue) + len(member) < _MAX_VALUES:
             queue += member.values() if isinstance(member, dict) else member
-        elif hasattr(type(member), "named_parameters"):
+        elif hasattr(type(member), "named_parameters"):  # a module
             contents |= Holds.WEIGHTS
-        elif hasattr(type(member), "requires_grad") and not member.is_nested:
+        elif hasattr(type(member), "requires_grad") and not member.is_nested:  # a tensor that has one shape
             shapes.add(tuple(member.shape))
 
     # Both are sets of shapes, so many layers of one shape count once.
@@ -82,6 +82,7 @@ def kind_of_name(path: Path) -> Kind:
         return Kind.STATE
     if path.suffix not in _DATA_SUFFIXES:
         return Kind.OTHER
+    # `model.bin` is state, whereas `model_config.json` or a file named `latest` usually only describes it.
     if path.suffix not in {"", ".json"} and (_CHECKPOINT.search(path.name) or _MODEL.search(path.name)):
         return Kind.STATE
     if path.name in {"checkpoint.json", "ckpt.json", "state.json"}:

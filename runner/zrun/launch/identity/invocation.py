@@ -51,7 +51,7 @@ class Invocation:
         identity: The whole identity, before its texts are replaced by digests for storage. The words of a launch follow
             those of its caller.
         caller: The identity of the caller alone. The job's other nodes use it to find the launches of their command.
-        dated: The positions of the words that hold today's date.
+        dated_word_positions: The positions of the words that hold today's date, as an output folder's name may.
 
     """
 
@@ -97,12 +97,14 @@ class Invocation:
 def read_variables(
     reader: Reader, spec: JobSpec, environment: Mapping[str, str], by_command: frozenset[str] = frozenset()
 ) -> dict[str, Value]:
-    """Read the variables that count. `by_command` names those that a command has set while it ran."""
+    """Read the variables that are part of the identity. `by_command` names those that a command has set while it ran.
+
+    Declared secrets are left out, and masked within the other values, so a new token does not make it another command.
+    """
     secrets = select_secrets(spec, environment)
     # A name may not be valid UTF-8, so it is stored with escapes: `ascii` without its quotes.
     return {
         ascii(name)[1:-1]: reader.value(text, name, by_command=name in by_command)
-        # `identifying_variables` drops the variables that are no part of an identity. Secrets within the other values are masked.
         for name, text in hide_variables(identifying_variables(environment), secrets).items()
         if name not in spec.secret_names
     }
@@ -116,14 +118,14 @@ def settings_of(spec: JobSpec, variables: Mapping[str, str]) -> list[object]:
 
 
 def which_copy(spec: JobSpec, variables: Mapping[str, str]) -> list[list[str | None]]:
-    """Return what tells apart the copies of a command that a scheduler starts: the array task, and the task.
+    """Return what tells apart the copies of a command: its index in a job array, and its number among srun's tasks.
 
     If `srun -n 4` runs a single-node job four times, each copy needs a run of its own, so the task's number counts. If
     the four tasks are the nodes of one job, they share a run, and the number is left out.
     """
     array_task = [variables.get(name) for name in _ARRAY_TASK]
 
-    # With `nodes_are_srun_tasks`, each node is one task of an `srun`. If that has further tasks, they may form other jobs.
+    # If `srun -n 4` runs a job that takes only 2 of the tasks as its nodes, the other tasks may form another job.
     shares_srun = spec.nodes_are_srun_tasks and str(spec.nodes_max) != variables.get("SLURM_STEP_NUM_TASKS")
     if spec.nodes_max == 1 or shares_srun:
         return [array_task, [variables.get(name, "0") for name in _COPY_INDEX]]

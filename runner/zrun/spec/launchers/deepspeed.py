@@ -68,7 +68,7 @@ def _translate_resources(translation: Translation, options: dict[str, str]) -> N
         # A host that is included without a list of slots keeps all of them.
         hosts = {host: slots or hosts[host] for host, slots in _read_filter(options["include"], hosts).items()}
     for host, slots in _read_filter(options.get("exclude", ""), hosts).items():
-        if slots and not hosts[host]:
+        if slots and not hosts[host]:  # as for `--exclude localhost:1`, if the number of GPUs is unknown
             raise Wrong("deepspeed's --exclude needs a hostfile to know the other GPUs", "use --include localhost:0,1")
         # A host that is excluded without a list of slots loses all of them.
         hosts[host] = [slot for slot in hosts[host] if slots and slot not in slots]

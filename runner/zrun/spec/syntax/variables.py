@@ -25,7 +25,7 @@ class Variables:
         self._expanded = 0
 
     def resolve(self, reference: re.Match[str]) -> str | None:
-        """Return the value of a REFERENCE, or None if it has none. Raises Wrong."""
+        """Return the value of a REFERENCE, or None if it has none. Raises Wrong, the error for a user's mistake."""
         name = reference["plain"] or reference["braced"]
         if name in self._secrets or name == env.TOKEN or (env.is_reserved(name) and name not in self.values):
             return None

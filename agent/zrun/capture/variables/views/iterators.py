@@ -43,6 +43,7 @@ def view_generator(value: Any) -> View:
         for referent in gc.get_referents(value)
         if hasattr(type(referent), "__next__") and id(referent) not in variable_ids
     ]
+    # A generator's position is `f_lasti`, the instruction at which it is suspended.
     return View(Kind.GENERATOR, value.__qualname__, frame.f_lasti, items=loop_iterators, members=variables)
 
 
@@ -56,32 +57,32 @@ def view_pass(value: Any) -> View:
 
 def view_iterator(value: Any) -> View:
     """View a built-in iterator. Most show their position only through `__reduce__`, which pickle uses."""
-    kind = type(value)
-    if kind in SEQUENCE_ITERATORS:
+    iterator_type = type(value)
+    if iterator_type in SEQUENCE_ITERATORS:
         left = operator.length_hint(value)
         if not left:
             return View(Kind.ITERATOR, ENDED)
         # `__reduce__` gives `(iter, (sequence,), index)`. The position is saved as the number of elements left.
         return View(Kind.ITERATOR, "sequence", left, items=value.__reduce__()[1])
 
-    if kind is RANGE_ITERATOR:
+    if iterator_type is RANGE_ITERATOR:
         # The position is saved as the remaining range: `range(10)` after 3 elements gives [3, 10, 1].
         _, (numbers,), start = value.__reduce__()
         left = numbers[start:]
         return View(Kind.ITERATOR, "range", [left.start, left.stop, left.step]) if left else View(Kind.ITERATOR, ENDED)
-    if kind is itertools.count:
+    if iterator_type is itertools.count:
         # The repr has the next number and any step, as in `count(7, 2)`. Only integers are supported.
         arguments = repr(value).removeprefix("count(").removesuffix(")").split(",")
         if all(argument.strip(" -").isdigit() for argument in arguments):
             return View(Kind.ITERATOR, "count", [int(argument) for argument in arguments])
 
-    if kind is enumerate:
+    if iterator_type is enumerate:
         inner, index = value.__reduce__()[1]
         return View(Kind.ITERATOR, "enumerate", index, items=[inner])
-    if kind in {zip, map}:
+    if iterator_type in {zip, map}:
         # These have no position of their own. Their items are the inner iterators, and the function of a map.
-        return View(Kind.ITERATOR, kind.__name__, items=value.__reduce__()[1])
-    raise UnseenError(f"a {kind.__module__}.{kind.__name__}, whose position cannot be restored")
+        return View(Kind.ITERATOR, iterator_type.__name__, items=value.__reduce__()[1])
+    raise UnseenError(f"a {iterator_type.__module__}.{iterator_type.__name__}, whose position cannot be restored")
 
 
 def view_file(value: Any) -> View:
@@ -97,6 +98,7 @@ def view_file(value: Any) -> View:
     name = getattr(value, "name", None)
     if not isinstance(name, str) or name.startswith(("<", "/dev/")):
         return View(Kind.FIXED, "stream")
+    # A file in the mode "r+" is writable too, but counts as an input.
     is_for_writing = value.writable() and "r" not in str(getattr(value, "mode", ""))
     if is_for_writing or not value.readable():
         # A resume opens the file with "a" plus this suffix, so a file that was opened with "wb" gets "ab".

@@ -24,7 +24,7 @@ _KEPT: Final = "set-up-removed"
 class RemovedSaves:
     """Remembers the files that one rank's set-up removes, in a job that has trained under Trainer or Lightning.
 
-    1. The script is about to remove a file of a save. zrun's file tracker preserves it in the store, and calls `record_kept_file`.
+    1. The script is about to remove a file of a save. zrun's file tracker preserves it in the store.
     2. `record_kept_file` writes that to the ledger, so that a later attempt finds the file if this one is killed.
     3. Once zrun has restored its state, `put_back` moves the files back. Without a restore, they stay in the store.
 

@@ -22,7 +22,7 @@ class Archive:
     """The parts of the training state that its members hold so far."""
 
     def add(self, holds: Holds | None) -> Holds | None:
-        """Return the contents of the whole archive, now that it gets a member with `holds`."""
+        """Add the parts that a new member `holds`, such as weights, and return those of the whole archive."""
         if holds is not None:
             self.state_parts = holds | (self.state_parts or 0)
         return self.state_parts

@@ -1,6 +1,7 @@
 """Converts ranges of flattened parameters to rectangular shards.
 
-Checkpoints thus hold every tensor in its original shape, and load at any world size and under any other strategy.
+DeepSpeed and FSDP1 give each rank such a range, its *segment*. After the conversion, checkpoints hold every tensor in
+its original shape, and load at any world size and under any other strategy.
 
 For example, elements 2 to 9 of a 3 x 4 parameter become the three shards a, b and c:
 
@@ -33,7 +34,8 @@ def shards_of(name: str, tensor: torch.Tensor, segment: Segment) -> list[Shard]:
         if not 0 <= first < first + segment.length <= size:
             raise CheckpointError(f"{name}: a segment of {segment.length} elements at {first} exceeds the size {size}")
 
-    # A segment counts elements in memory order. So cut the boxes in that order, and then restore the axes.
+    # A segment counts elements in memory order, which differs from the axes' order in a channels_last tensor. So cut
+    # the boxes in memory order, and then restore the axes.
     flat = plain.permute(_memory_order(plain.stride())).view(-1)
     order = _memory_order(segment.strides) if segment.strides else list(range(len(shape)))
     inverse_order = [order.index(axis) for axis in range(len(shape))]
@@ -63,9 +65,11 @@ def _boxes(shape: tuple[int, ...], start: int, stop: int) -> Iterator[Box]:
     while start < stop:
         row, column = divmod(start, width)
         if not column and (rows := (stop - start) // width):
+            # Whole rows form one box, like b in the example.
             yield (row, *(0 for _ in inner)), (rows, *inner)
             start += rows * width
         else:
+            # A part of one row, like a or c, is a range in a tensor with one axis fewer.
             count = min(stop - start, width - column)
             for offsets, sizes in _boxes(inner, column, column + count):
                 yield (row, *offsets), (1, *sizes)

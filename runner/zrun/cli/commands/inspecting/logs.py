@@ -53,7 +53,7 @@ def logs(
     as_json: bool,
 ) -> int:
     """Show the output of JOB's ranks (default: the last 1000 lines of the latest attempt)."""
-    wanted = Filter(
+    line_filter = Filter(
         frozenset(parse_numbers(rank, "rank")) if rank else None,
         node,
         level,
@@ -67,7 +67,7 @@ def logs(
     if follow and slurm_record.read(target.folder) and "slurm_job" in (status := target.status()):
         console.say(f"zrun: {status['reason']}")
     show = console.put_json_line if as_json else show_line
-    for line in read_logs(target, wanted, attempt, tail, follow=follow, first_error=first_error):
+    for line in read_logs(target, line_filter, attempt, tail, follow=follow, first_error=first_error):
         show(line)
     return 0
 
@@ -82,5 +82,5 @@ def _pattern(grep: str | None) -> re.Pattern[str] | None:
 def show_line(line: Line) -> None:
     """`[rank 0] text`; errors red on a terminal."""
     text = console.render_rank_line(line.get("rank", "?"), files.full_text(line))
-    bad = files.severity(line) >= files.LEVELS["error"]
-    console.put_line(console.paint(text, "red", sys.stdout) if bad else text)
+    is_error = files.severity(line) >= files.LEVELS["error"]
+    console.put_line(console.paint(text, "red", sys.stdout) if is_error else text)

@@ -60,6 +60,7 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
 
 
 def _refuse_if_over(target: Target) -> None:
+    """Raise if a local run has finished, and say where its stored stacks are. A remote job has no `folder`."""
     state = target.read_verdict()["state"]
     if target.folder is None or state not in FINAL:
         return

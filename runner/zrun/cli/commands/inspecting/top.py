@@ -71,7 +71,7 @@ def _follow(target: Target) -> int:
                 view = _fetch_view(target)
                 updated_at = time.monotonic()
             except UnreachableError:
-                if target.has_final_state():
+                if target.has_final_state():  # the coordinator has exited with its job
                     break
                 if silent_s > PATIENCE_S:
                     raise

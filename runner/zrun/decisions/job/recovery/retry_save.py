@@ -35,6 +35,7 @@ def step_to_save(job: Job, incident: Incident) -> int | None:
 
 
 def _last_finished(failure: Failure) -> int:
+    """Return the last step after which this rank could save, from the most precise field that its failure has."""
     return failure.boundary or failure.completed_step or (failure.step or 1) - 1
 
 
