@@ -28,9 +28,9 @@ class NodeCommand:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._command = folder / "command.json"
-        self._exit_code = folder / "exit-code"
-        self._replaced = folder / "replaced"
+        self._command_file = folder / "command.json"
+        self._exit_code_file = folder / "exit-code"
+        self._replaced_file = folder / "replaced"
         self._earlier_attempts: int | None = None
 
     @classmethod
@@ -38,18 +38,18 @@ class NodeCommand:
         return cls(Path(folder)) if (folder := env.get(env.NODE_COMMAND)) else None
 
     @cached_property
-    def _own(self) -> dict[str, Any]:
-        command: dict[str, Any] = msgspec.json.decode(self._command.read_bytes())
+    def _settings(self) -> dict[str, Any]:
+        command: dict[str, Any] = msgspec.json.decode(self._command_file.read_bytes())
         return command
 
     @property
     def patience_s(self) -> float:
         """How long an agent without ranks waits for a silent coordinator."""
-        return float(self._own.get("patience_s") or math.inf)
+        return float(self._settings.get("patience_s") or math.inf)
 
     def write(self, spec: JobSpec, run_dir: Path, patience_s: float | None = None) -> None:
         fields = {name: getattr(spec, name) for name in _OWN_FIELDS}
-        self._command.write_bytes(
+        self._command_file.write_bytes(
             msgspec.json.encode({"spec": fields, "run_dir": str(run_dir), "patience_s": patience_s})
         )
 
@@ -63,27 +63,29 @@ class NodeCommand:
         earlier = (config.spec.get("torchrun") or {}).get("earlier_attempts", 0)
         if self._earlier_attempts is None:
             self._earlier_attempts = earlier
-        return bool(config.job == Path(self._own["run_dir"]).name and earlier == self._earlier_attempts)
+        return bool(config.job == Path(self._settings["run_dir"]).name and earlier == self._earlier_attempts)
 
     def apply(self, config: JobConfig) -> JobConfig:
-        return msgspec.structs.replace(config, spec=config.spec | self._own["spec"], run_dir=self._own["run_dir"])
+        return msgspec.structs.replace(
+            config, spec=config.spec | self._settings["spec"], run_dir=self._settings["run_dir"]
+        )
 
     def mark_replaced(self) -> None:
         """Explain the next signal to the agent: a new first node continues this run, without its journal."""
         with suppress(OSError):  # the agent then leaves as at any signal
-            self._replaced.touch()
+            self._replaced_file.touch()
 
     def is_replaced(self) -> bool:
         with suppress(OSError):
-            return self._replaced.exists()
+            return self._replaced_file.exists()
         return False
 
     def write_exit_code(self, code: int) -> None:
         with suppress(OSError):  # the command then reports that it does not know the outcome
-            self._exit_code.write_text(str(code))
+            self._exit_code_file.write_text(str(code))
 
     def read_exit_code(self) -> int | None:
         try:
-            return int(self._exit_code.read_text())
+            return int(self._exit_code_file.read_text())
         except (OSError, ValueError):
             return None

@@ -143,9 +143,13 @@ class StateDicts:
         missing: list[str] = []
         for name in self._source.manifest.tensors:
             key = name.removeprefix(prefix)
-            is_one_ranks_copy = without_rank(name) != name
-            if not name.startswith(prefix) or is_one_ranks_copy or "._extra_state" in key:
+            if not name.startswith(prefix):
                 continue
+            if without_rank(name) != name:
+                continue  # one rank's differing copy, such as `running_mean#rank-3`; `_check_replicas` reports those
+            if "._extra_state" in key:
+                continue  # `_extra_entries` exports it
+
             if not self._source.is_available(name):
                 missing.append(key)
                 continue

@@ -231,8 +231,10 @@ class PartitionDetector:
         """Whether the peer's contact with the coordinator shows that the fault is in this node's own connection."""
         # Nodes report at different moments, so a slightly later contact (21 s of a 60 s lease) proves nothing.
         had_later_contact = peer.last_contact - self._contact_elapsed > CONTACT_LEAD_FRACTION * lease_s
-        if not had_later_contact or peer.connected_since is None:
+        if not had_later_contact:
             return False
+        if peer.connected_since is None:
+            return False  # the peer has since lost contact too
 
         never_lost_contact = peer.connected_since <= self._contact_elapsed
         if never_lost_contact:

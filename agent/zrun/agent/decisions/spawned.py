@@ -120,10 +120,13 @@ class SpawnedGroup:
 
     def record_exit(self, child: WorkerRecord) -> None:
         """Add a child that has died of a signal to `killed_ranks`, unless zrun or the script probably caused that."""
-        if self.members.get(child.rank) is not child or child.signal is None or ended_by_us(child):
-            return
-        if self.signals.explain_death_by(child.signal):
-            return
+        if self.members.get(child.rank) is not child:
+            return  # it is no member of this group
+        if child.signal is None:
+            return  # it has exited by itself
+        if ended_by_us(child) or self.signals.explain_death_by(child.signal):
+            return  # zrun has ended it, or the script has
+
         if Flag.FINISHED not in child.flags:  # a kill after its work is done loses nothing
             self.killed_ranks.add(child.rank)
         # A command such as `pkill` may have sent the signal, unless the kernel's OOM killer is known to have.
@@ -165,8 +168,12 @@ class SpawnedGroup:
 
     def was_killed_in_training(self, child: WorkerRecord) -> bool:
         """Whether a signal that the script did not intend has killed this rank while it trained in the group."""
-        if not self.has_trained or child.rank not in self.killed_ranks or child.rank in self.departed_ranks:
+        if not self.has_trained:
+            return False  # a group without steps, such as an evaluation's, is left to the script
+        if child.rank not in self.killed_ranks:
             return False
+        if child.rank in self.departed_ranks:
+            return False  # it had already called destroy_process_group
         if child.signal in _OWN_SIGNALS or child.error_report is not None:
             return False  # it has died of its own error, which the script may expect
         if child.rank in self.killed_during_command:
@@ -192,9 +199,12 @@ class SpawnedGroup:
 
     def is_stranded(self, now: float) -> bool:
         """Whether the script is stuck behind ranks that wait for a failed one. NCCL does not notice a lost peer."""
-        if self.signals.ending_signals or not self._holds_up_script:
-            return False
-        if not self.active_members or not all(map(_is_waiting, self.active_members)):
+        if self.signals.ending_signals:
+            return False  # the script is already ending the group
+        if not self._holds_up_script:
+            return False  # the script is not blocked, and may deal with the failure itself
+        are_survivors_waiting = bool(self.active_members) and all(map(_is_waiting, self.active_members))
+        if not are_survivors_waiting:
             return False
 
         # Unlike in `failed_children`, an exit status counts here, because the other ranks evidently did not expect it.

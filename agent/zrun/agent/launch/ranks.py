@@ -281,7 +281,8 @@ class RankLauncher:
         if launch is None or not self._launch_waits:
             return e.StandbyLost(rank, faulty_package)
         # If no package explains the loss, a replacement might be lost too. So prefer torchrun where it is allowed.
-        if not (launch.must_use_standbys or faulty_package):
+        may_use_torchrun = not launch.must_use_standbys
+        if not faulty_package and may_use_torchrun:
             self._start_torchrun(shim, launch)
             return None
 

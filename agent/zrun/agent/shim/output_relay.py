@@ -180,7 +180,7 @@ class OutputRelay:
             with self._lock:
                 for local_rank, rank in enumerate(ranks):
                     for stream_id, channel in zip((STDOUT, STDERR), self._link.channels(local_rank), strict=True):
-                        self._add(folder, Source(attempt, rank, local_rank, stream_id), channel)
+                        self._open_channel(folder, Source(attempt, rank, local_rank, stream_id), channel)
         except (OSError, termios.error) as error:
             self.close_streams(announce=False)
             raise OSError(*error.args) from error
@@ -197,14 +197,14 @@ class OutputRelay:
                     return
                 # On a job's only node, the local rank equals the rank.
                 for stream_id, channel in zip((STDOUT, STDERR), self._link.channels(rank), strict=True):
-                    self._add(folder, Source(attempt, rank, rank, stream_id), channel)
+                    self._open_channel(folder, Source(attempt, rank, rank, stream_id), channel)
                 for opened in self._streams.values():
                     if opened.source.rank == rank:
                         self._link.send(opened.source, b"")
         except termios.error as error:
             raise OSError(*error.args) from error
 
-    def _add(self, folder: Path, source: Source, channel: Channel) -> None:
+    def _open_channel(self, folder: Path, source: Source, channel: Channel) -> None:
         # This stream shares the channel of the rank's stdout, as after `2>&1`.
         if channel is Channel.STDOUT:
             inlet = inlet_path(folder, source.rank, source.stream)

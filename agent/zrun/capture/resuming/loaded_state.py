@@ -50,7 +50,7 @@ class LoadedState:
         refuse: Callable[[RefusalError], NoReturn],
     ) -> None:
         self.refuse = refuse
-        self._state = loop.state
+        self._loop_state = loop.state
         self._script_code = loop.nest.own
         """Tells the script's code from that of libraries."""
         self._components = components
@@ -62,9 +62,9 @@ class LoadedState:
         """Checksums of the weights and copies of the buffers, to notice or undo what the prologue does."""
         if not loop.state.loaded_state:
             raise RefusalError("the state has no variables")
-        self._stored = loop.state.loaded_state
+        self._saved_values = loop.state.loaded_state
 
-        self.graph, facts = Graph.from_state_dict(self._stored["graph"])
+        self.graph, facts = Graph.from_state_dict(self._saved_values["graph"])
         # Leave out the variables that the job lists in `checkpoint.transient`.
         self.graph.exempt(Exemptions().covers)
         self.facts = Facts(**facts)
@@ -77,7 +77,7 @@ class LoadedState:
             with suppress(ImportError):
                 importlib.import_module(name)
 
-        source_digests = digest_sources(self._state.history)
+        source_digests = digest_sources(self._loop_state.history)
         self.edited_files = [file for file, digest in self.facts.sources.items() if source_digests.get(file) != digest]
         self.was_edited = bool(self.edited_files)
 
@@ -101,7 +101,7 @@ class LoadedState:
 
     def restore_idle_loaders(self, restorer: GraphRestorer) -> None:
         """Restore the DataLoaders that had no pass under way at the save."""
-        idle = self._stored["idle"]
+        idle = self._saved_values["idle"]
         # Each name is the index of the loader's node in the graph, as a string such as "17".
         loaders = {name: restorer.value_of(int(name)) for name in idle["named"]}
         self._passes.restore_idle(idle, {name: loader for name, loader in loaders.items() if loader is not MISSING})
@@ -119,33 +119,33 @@ class LoadedState:
             path, problem = differences[0]
             others = f", and {len(differences) - 1} more differ" if differences[1:] else ""
             raise refuse_value(path, problem + others)
-        live_surroundings = self._state.describe_surroundings()
+        live_surroundings = self._loop_state.describe_surroundings()
         if (name := surroundings.first_difference(self.facts.surroundings, live_surroundings)) is not None:
             raise RefusalError(f"{name} is not as it was")
 
     def continue_history(self) -> None:
         """Carry over which values the earlier attempts have changed, so that later saves count them as changed too."""
-        history = self._state.history
+        history = self._loop_state.history
         history.changed_paths = set(self.changed)
         history.large_value_digests.changed = set(self.facts.changed_large)
-        self._state.read_checkpoint = self.facts.read_checkpoint
+        self._loop_state.read_checkpoint = self.facts.read_checkpoint
 
     def release(self) -> None:
         """Free the memory of the saved copies."""
         self.graph = Graph()
-        self._stored = {}
-        self._state.loaded_state = None
+        self._saved_values = {}
+        self._loop_state.loaded_state = None
         self._weights.buffers.clear()
 
     # Callbacks for GraphRestorer
 
     def is_reading(self, value: Any, name: str) -> bool:
         """Return whether the variable `name` holds a clock reading of this process, as after `start = time.time()`."""
-        return self._state.history.clocks.clock_of(value, object, name) is not None
+        return self._loop_state.history.clocks.clock_of(value, object, name) is not None
 
     def pass_state(self, number: int) -> Mapping[str, Any]:
         """Return the position of one of the passes over DataLoaders that were under way at the save."""
-        state: Mapping[str, Any] = self._stored["passes"][number]
+        state: Mapping[str, Any] = self._saved_values["passes"][number]
         return state
 
     def restore_pass(self, number: int, iterator: Any, loader: Any) -> Any:

@@ -26,7 +26,7 @@ from zrun.watch.objects.digests import is_array
 
 _MAX_KEYS: Final = 64
 _MAX_DEPTH: Final = 3
-_MAX_TYPED_DIGITS: Final = 8
+_MAX_HANDWRITTEN_LENGTH: Final = 8
 
 
 def outline(value: Any, depth: int = _MAX_DEPTH) -> dict[str, Any]:
@@ -121,7 +121,7 @@ class Merge:
 
 def _looks_handwritten(value: dict[str, Any]) -> bool:
     """Whether it looks like a number that somebody wrote. A measured or random one differs without any edit."""
-    return "number" in value and len(value["number"]) <= _MAX_TYPED_DIGITS
+    return "number" in value and len(value["number"]) <= _MAX_HANDWRITTEN_LENGTH
 
 
 def _describe(value: dict[str, Any]) -> str:

@@ -24,7 +24,7 @@ from zrun.watch.objects.shards import Replication, Shard, local_of, make_shard
 
 _KNOWN_PACKAGES: Final = ("torch.", "accelerate.")
 """Packages whose state_dict() methods and hooks return only what is saved by name."""
-_HOOKS: Final = ("_state_dict_hooks", "_optimizer_state_dict_post_hooks")
+_POST_HOOKS: Final = ("_state_dict_hooks", "_optimizer_state_dict_post_hooks")
 _PRE_HOOKS: Final = ("_state_dict_pre_hooks", "_optimizer_state_dict_pre_hooks")
 
 
@@ -44,7 +44,7 @@ def has_custom_hooks(owner: Any) -> bool:
     """Whether this object changes the state_dict() that its class has."""
     attributes = vars(owner)
     hooks = []
-    for table in filter(None, map(attributes.get, _HOOKS + _PRE_HOOKS)):
+    for table in filter(None, map(attributes.get, _POST_HOOKS + _PRE_HOOKS)):
         hooks += table.values()
     if "state_dict" in attributes:  # as after `model.state_dict = ...`
         hooks.append(attributes["state_dict"])

@@ -59,11 +59,12 @@ def prepare_streams() -> None:
     """Open closed standard streams (`>&-`) on /dev/null, and escape unencodable output instead of failing."""
     for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         stream = getattr(sys, name)
+        is_output = descriptor != 0
         if stream is None:
             # This takes the lowest free descriptor. Otherwise the next opened file would get it, and the output too.
             handle = os.open(os.devnull, os.O_RDWR)
-            setattr(sys, name, os.fdopen(handle, "w" if descriptor else "r", closefd=False))
-        elif descriptor and getattr(stream, "errors", "") in {"strict", "surrogateescape"}:
+            setattr(sys, name, os.fdopen(handle, "w" if is_output else "r", closefd=False))
+        elif is_output and getattr(stream, "errors", "") in {"strict", "surrogateescape"}:
             stream.reconfigure(errors="backslashreplace")
 
 

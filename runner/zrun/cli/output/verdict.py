@@ -78,9 +78,9 @@ def format_ending(
     is_uneventful = len(status["attempts"]) == 1 and not (format_warnings(status) or _format_findings(status))
     # An incident with `suspicion` is only a pause that looked like a hang.
     has_faults = any(not incident["suspicion"] for incident in status["incidents"])
-    if status["state"] != JobState.SUCCEEDED or not is_uneventful or has_faults:
-        return lines
-    return wrapped(f"{status['job']} {status['state']}: ", status["reason"])
+    if status["state"] == JobState.SUCCEEDED and is_uneventful and not has_faults:
+        return wrapped(f"{status['job']} {status['state']}: ", status["reason"])
+    return lines
 
 
 def command_exit_status(status: JobVerdict) -> int:

@@ -82,15 +82,15 @@ def find_stragglers(
 
 
 def _find_slow_stages(
-    stages: Mapping[tuple[int, ...], Sequence[int]], nodes: Mapping[int, str], recent: Sequence[Sample]
+    ranks_by_stage: Mapping[tuple[int, ...], Sequence[int]], nodes: Mapping[int, str], recent: Sequence[Sample]
 ) -> list[Straggler]:
     """Return the pipeline stages that are slower than the others.
 
-    `stages` is {(0,): [0, 1], (1,): [2, 3]} if ranks 0 and 1 run stage 0, and ranks 2 and 3 stage 1. The key () has the
-    ranks without a stage. To reuse the comparison of ranks, ranks 0 and 2 stand in for their stages, each with its
-    stage's median time. A slow stand-in is then replaced by all the ranks of its stage.
+    `ranks_by_stage` is {(0,): [0, 1], (1,): [2, 3]} if ranks 0 and 1 run stage 0, and ranks 2 and 3 stage 1. The key ()
+    has the ranks without a stage. To reuse the comparison of ranks, ranks 0 and 2 stand in for their stages, each with
+    its stage's median time. A slow stand-in is then replaced by all the ranks of its stage.
     """
-    real_stages = {indices: ranks for indices, ranks in stages.items() if indices}
+    real_stages = {indices: ranks for indices, ranks in ranks_by_stage.items() if indices}
     stage_samples = [sample.by_stage(real_stages.values()) for sample in recent]
     slow = _find_slow(stage_samples)
     return [

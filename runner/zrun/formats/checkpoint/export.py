@@ -54,14 +54,14 @@ class ExportResult:
 
 
 @dataclass(frozen=True, slots=True)
-class _Move:
-    """One chunk to copy. Its tensor starts at byte `at` of the output file, whose descriptor is `target`."""
+class _ChunkCopy:
+    """One chunk to copy. Its tensor starts at byte `tensor_start` of the output file."""
 
     name: str
     tensor: TensorEntry
     chunk: Chunk
-    target: int
-    at: int
+    output_descriptor: int
+    tensor_start: int
 
 
 def export(
@@ -200,16 +200,16 @@ def _check_space(target: Path, needed: int) -> None:
 
 
 def _write_all(
-    folder: Path, place: OpenFolder, manifest: Manifest, files: dict[str, list[Entry]], advance: Advance
+    folder: Path, checkpoint: OpenFolder, manifest: Manifest, files: dict[str, list[Entry]], advance: Advance
 ) -> dict[str, int]:
-    """Write the output files into `folder` from the open checkpoint `place`, and return their sizes by name."""
+    """Write the output files into `folder` from the open `checkpoint`, and return their sizes by name."""
     with ExitStack() as stack:
         # Raise for a name that would lead out of the checkpoint's folder.
         for shard in manifest.files:
             check_file_name(shard.path)
 
         # Create each file with its header and at its full size, so that the chunks can be written in any order.
-        chunk_moves: list[_Move] = []
+        chunk_copies: list[_ChunkCopy] = []
         sizes: dict[str, int] = {}
         for file, entries in files.items():
             output = stack.enter_context((folder / file).open("xb", buffering=0))
@@ -218,23 +218,27 @@ def _write_all(
             offset = len(header)
             for entry in entries:
                 tensor = manifest.tensors[entry.name]
-                chunk_moves += [_Move(entry.name, tensor, chunk, output.fileno(), offset) for chunk in tensor.chunks]
+                chunk_copies += [
+                    _ChunkCopy(entry.name, tensor, chunk, output.fileno(), offset) for chunk in tensor.chunks
+                ]
                 offset += entry.bytes
             output.truncate(offset)
             sizes[file] = offset
 
         # A checkpoint may have more files than a process can keep open, so they are read in groups.
         for start in range(0, len(manifest.files), MAX_OPEN_FILES):
-            sources = {shard.path: place.open(shard.path) for shard in manifest.files[start : start + MAX_OPEN_FILES]}
-            _move_all([move for move in chunk_moves if move.chunk.file in sources], sources, advance)
-            place.close_files()
+            sources = {
+                shard.path: checkpoint.open(shard.path) for shard in manifest.files[start : start + MAX_OPEN_FILES]
+            }
+            _copy_in_parallel([copy for copy in chunk_copies if copy.chunk.file in sources], sources, advance)
+            checkpoint.close_files()
     return sizes
 
 
-def _move_all(chunk_moves: list[_Move], sources: dict[str, OpenFile], advance: Advance) -> None:
+def _copy_in_parallel(chunk_copies: list[_ChunkCopy], sources: dict[str, OpenFile], advance: Advance) -> None:
     """Copy the chunks on all cores. The first error cancels the copies that have not begun, and is raised."""
     with ThreadPoolExecutor(cores(), "zrun-export") as pool:
-        pending = [pool.submit(_move, move, sources[move.chunk.file], advance) for move in chunk_moves]
+        pending = [pool.submit(_copy_chunk, copy, sources[copy.chunk.file], advance) for copy in chunk_copies]
         done, rest = wait(pending, return_when=FIRST_EXCEPTION)
         for future in rest:
             future.cancel()
@@ -242,11 +246,11 @@ def _move_all(chunk_moves: list[_Move], sources: dict[str, OpenFile], advance: A
             future.result()
 
 
-def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
+def _copy_chunk(copy: _ChunkCopy, source: OpenFile, advance: Advance) -> None:
     """Copy and verify one chunk. It is contiguous in its source, but may be many runs in the whole tensor."""
-    chunk = move.chunk
+    chunk = copy.chunk
     check = Check(chunk.digest)
-    runs = _runs(move.tensor, chunk)
+    runs = _runs(copy.tensor, chunk)
     read_end = chunk.start
     run_offset = 0
     run_bytes_left = 0
@@ -259,7 +263,7 @@ def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
         while len(rest):
             if not run_bytes_left:
                 run_offset, run_bytes_left = next(runs)
-            written = os.pwrite(move.target, rest[:run_bytes_left], move.at + run_offset)
+            written = os.pwrite(copy.output_descriptor, rest[:run_bytes_left], copy.tensor_start + run_offset)
             rest = rest[written:]
             run_offset += written
             run_bytes_left -= written
@@ -268,7 +272,7 @@ def _move(move: _Move, source: OpenFile, advance: Advance) -> None:
     if read_end < chunk.end:
         raise DamagedError(f"{chunk.file} ends at byte {read_end}")
     if not check.passed():
-        raise DamagedError(f"{chunk.file}: {move.name}: digest mismatch; nothing was exported")
+        raise DamagedError(f"{chunk.file}: {copy.name}: digest mismatch; nothing was exported")
 
 
 def _runs(tensor: TensorEntry, chunk: Chunk) -> Iterator[tuple[int, int]]:

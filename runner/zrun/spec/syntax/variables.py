@@ -22,18 +22,21 @@ class Variables:
     def __init__(self, values: Mapping[str, str], secrets: Collection[str] = ()) -> None:
         self.values = dict(values)
         self._secrets = secrets
-        self._expanded = 0
+        self._expanded_length = 0
 
     def resolve(self, reference: re.Match[str]) -> str | None:
         """Return the value of a REFERENCE, or None if it has none. Raises Wrong, the error for a user's mistake."""
         name = reference["plain"] or reference["braced"]
-        if name in self._secrets or name == env.TOKEN or (env.is_reserved(name) and name not in self.values):
+        if name in self._secrets or name == env.TOKEN:
             return None
+        if env.is_reserved(name) and name not in self.values:
+            return None  # a variable such as RANK is set only when a rank starts, so even its default would be wrong
+
         value = self.values.get(name)
         if not value and reference["default"] is not None:
             value = reference["default"]
-        self._expanded += len(value or "")
-        if self._expanded > MAX_EXPANDED:
+        self._expanded_length += len(value or "")
+        if self._expanded_length > MAX_EXPANDED:
             raise Wrong("the variables in this job expand to more than 1 MiB")
         return value
 

@@ -37,8 +37,8 @@ class RemovedSaves:
         """Whether removed files are to be kept. It turns False once the set-up is over."""
         self._rank = rank
         self._ledger = ledger
-        self._entries = entries
-        self._kept_now: set[Path] = set()
+        self._earlier_entries = entries
+        self._kept_in_this_attempt: set[Path] = set()
 
         # A "stepped" entry records an attempt's first step.
         last_trained_attempt = max((entry["attempt"] for entry in entries if entry["event"] == "stepped"), default=0)
@@ -54,7 +54,7 @@ class RemovedSaves:
 
     def has_kept_file(self, path: Path) -> bool:
         """Whether this attempt has kept the file. The removal of a tree is reported again for each of its files."""
-        return path in self._kept_now
+        return path in self._kept_in_this_attempt
 
     def find_neighbour(self, path: Path) -> SavedFile | None:
         """Return a known file of the save in whose folder `path` lies, if any.
@@ -68,14 +68,14 @@ class RemovedSaves:
     @cached_property
     def _save_folders(self) -> Files:
         """For each folder that a save has made, one of that save's files."""
-        new_folders = {Path(entry["path"]) for entry in self._entries if entry["event"] == "made"}
-        files = history.checkpoints(history.existing_saved_files(self._entries))
+        new_folders = {Path(entry["path"]) for entry in self._earlier_entries if entry["event"] == "made"}
+        files = history.checkpoints(history.existing_saved_files(self._earlier_entries))
         return {path.parent: file for path, file in files.items() if path.parent in new_folders}
 
     def record_kept_file(self, path: Path, place: Path, file: SavedFile) -> None:
         """Record that the file at `path` is now preserved at `place` in the store."""
         fields = {"path": str(path), "place": str(place), "saved_step": file.step}
-        self._kept_now.add(path)
+        self._kept_in_this_attempt.add(path)
         self._ledger.append(_KEPT, **fields)
         self._kept_entries.append({"attempt": self._rank.attempt, **fields})
 

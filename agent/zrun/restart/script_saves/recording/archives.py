@@ -43,8 +43,10 @@ class Archives:
     def find_for_stream(self, stream: object) -> Archive | None:
         """Return this thread's last file, which `stream` is taken to write to, if it is of this step and still open."""
         last: Archive | None = getattr(self._thread, "last", None)
-        if last is None or last.step != self._training.step or isinstance(stream, io.BytesIO):
+        if last is None or last.step != self._training.step:
             return None
+        if isinstance(stream, io.BytesIO):
+            return None  # a buffer in memory has no file behind it
         return last if _is_open(last.path) else None
 
 

@@ -15,7 +15,7 @@ from zrun.core.states import FaultClass
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.policy import Policy
 
-_OF_RANKS: Final = frozenset({FaultClass.HANG, FaultClass.CRASH, FaultClass.OOM, FaultClass.DISK})
+_FAULTS_INSIDE_RANKS: Final = frozenset({FaultClass.HANG, FaultClass.CRASH, FaultClass.OOM, FaultClass.DISK})
 
 
 def step_to_save(job: Job, incident: Incident) -> int | None:
@@ -24,8 +24,11 @@ def step_to_save(job: Job, incident: Incident) -> int | None:
         return None
 
     cause = incident.verdict.failure if incident.verdict is not None else None
-    if cause is None or not cause.boundary or incident.fault is FaultClass.REFUSAL:
-        return job.spent.save_at
+    if cause is None or not cause.boundary:
+        return job.spent.save_at  # a fault without an exception, such as a lost node, leaves the earlier choice
+    if incident.fault is FaultClass.REFUSAL:
+        return job.spent.save_at  # zrun itself has declined to resume, which is no error of the script
+
     # Before V6, only the rank that had raised was considered.
     if job.policy < Policy.V6:
         return cause.boundary
@@ -45,7 +48,7 @@ def ended_in_retry_save(job: Job, incident: Incident) -> bool:
     if job.policy < Policy.V6 or job.spent.save_at is None or verdict is None:
         return False
     # The save is not to blame for a fault from outside the ranks, or for the earlier exception coming again.
-    if verdict.fault not in _OF_RANKS or verdict.same_as == job.spent.same_as:
+    if verdict.fault not in _FAULTS_INSIDE_RANKS or verdict.same_as == job.spent.same_as:
         return False
 
     # In a hang, the rank that is blamed may be one that has not reached the save.
