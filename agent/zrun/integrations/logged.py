@@ -28,10 +28,11 @@ from zrun.watch.rank.reports import Reports, is_readable
 class LoggedValues:
     """Receives a framework's log entries in `log`, and its losses through the hook of `watch_steps`.
 
-    Frameworks log only every so many steps, so the loss is watched where a step returns it.
+    Frameworks log only every so many steps, so the loss is watched where a step returns it. Until a step has returned
+    one, the logged values are watched instead.
 
-    Until a step has returned one, the logged values are watched instead. With `hides_bad_loss`, the framework logs
-    something else in place of a non-finite loss, and the real one is recorded too.
+    With `hides_bad_loss`, the framework logs something else in place of a non-finite loss, as Trainer logs the average
+    of the earlier ones. The real loss is then recorded too.
     """
 
     def __init__(self, patches: Patches, rank: RankContext, *, hides_bad_loss: bool = False) -> None:
@@ -84,7 +85,7 @@ class LoggedValues:
         loss = result.get(LOSS) if isinstance(result, Mapping) else result
         if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.training.in_training_thread():
             self._has_step_losses = True
-            # `submit` adds the loss to the queue, and delivers all losses that are ready.
+            # The loss belongs to the step after the completed ones. `submit` queues it, and delivers all ready losses.
             self._losses.submit(self._step(global_step) + 1, {LOSS: loss.detach()})
             self._logs.flush(wait=False)
 
@@ -107,7 +108,8 @@ class LoggedValues:
 
     def _deliver_loss(self, step: int, values: dict[str, Any]) -> None:
         self.bad_losses.add(values[LOSS])
-        self._recorder.watch(step, values, announce=not self.bad_losses.active)  # BadLosses raises an error instead
+        # An active BadLosses raises an error for a bad loss, so the recorder need not announce it too.
+        self._recorder.watch(step, values, announce=not self.bad_losses.active)
         if self._hides_bad_loss and not math.isfinite(values[LOSS]):
             self._recorder.record(step, values)
 

@@ -18,10 +18,10 @@ _LONG_ENOUGH_S: Final = 0.1
 
 def time_collective(op: str, count: int, device: torch.device, group: dist.ProcessGroup) -> float:
     """Time a collective of `count` bytes in all groups at once. Return the slowest rank's median in seconds."""
-    size = dist.get_world_size(group)
+    group_size = dist.get_world_size(group)
     # Elements have four bytes, and their number must be divisible by the group's size.
-    whole = torch.zeros(count // 4 // size * size, device=device)
-    part = torch.zeros(whole.numel() // size, device=device)
+    whole = torch.zeros(count // 4 // group_size * group_size, device=device)
+    part = torch.zeros(whole.numel() // group_size, device=device)
     calls: dict[str, Callable[[], Any]] = {
         "all_gather": lambda: dist.all_gather_into_tensor(whole, part, group),
         "reduce_scatter": lambda: dist.reduce_scatter_tensor(part, whole, group=group),
@@ -50,13 +50,13 @@ def measure_bandwidth(device: torch.device) -> float:
     """
     group = dist.group.WORLD
     assert group is not None
-    for count in SIZES + (_GPU_SIZES if device.type == "cuda" else ()):
-        seconds = time_collective("all_reduce", count, device, group)
+    for tensor_bytes in SIZES + (_GPU_SIZES if device.type == "cuda" else ()):
+        seconds = time_collective("all_reduce", tensor_bytes, device, group)
         # A small tensor says little about bandwidth, so it ends the search only if it is ten times as slow.
-        is_mostly_latency = count < 1 << 20
+        is_mostly_latency = tensor_bytes < 1 << 20
         if seconds >= (10 if is_mostly_latency else 1) * _LONG_ENOUGH_S:
             break
 
     ranks = dist.get_world_size()
     # In a ring all-reduce, each link carries 2 (n - 1) / n times the tensor.
-    return 2 * (ranks - 1) / ranks * count / seconds
+    return 2 * (ranks - 1) / ranks * tensor_bytes / seconds

@@ -32,7 +32,7 @@ _COLOURS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class DeliveryResult:
-    """A delivery result. `status` is 0 without a response, `is_retryable` means retryable, and `wait_s` is Retry-After."""
+    """`status` is the HTTP status, or 0 without a response. `wait_s` comes from the Retry-After header."""
 
     delivered: bool
     status: int = 0
@@ -65,6 +65,7 @@ async def deliver(url: str, body: dict[str, Any], *, first_pause_s: float = 1.0)
     """Retry until delivered, permanently rejected or KEEP_TRYING_S has passed. Safe to cancel."""
     scheme = _scheme(url)
     if scheme is None:
+        # A webhook's URL is given as a secret, so the error must not quote it.
         return DeliveryResult(delivered=False, error="the secret is not an http(s) URL")
 
     import httpx2  # lazy: adds 50 ms to startup

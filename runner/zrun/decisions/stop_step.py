@@ -3,6 +3,8 @@
 A step is confirmed once every rank has acknowledged it before passing it. A rank that passes it first will never
 acknowledge it, so a later step is proposed under a new sequence number, and ranks waiting at the old step continue. A
 confirmed step never changes.
+
+With ranks at steps 4 and 5, step 6 is proposed. If one of them reaches step 8 without acknowledging, step 9 is next.
 """
 
 from collections.abc import Iterable
@@ -16,7 +18,7 @@ MAX_MARGIN: Final = 1024
 
 @dataclass(frozen=True, slots=True)
 class RankPosition:
-    """A rank's current step (0 before the first) and the latest request that it has acknowledged."""
+    """A rank's current step (0 before the first), and the `sequence` of the latest proposal that it acknowledged."""
 
     step: int
     acknowledged: int
@@ -24,31 +26,31 @@ class RankPosition:
 
 @dataclass(frozen=True, slots=True)
 class StopProposal:
-    """The request written to every rank's control block."""
+    """A step to stop or save at, which the agent writes to every rank's control block."""
 
     kind: StopKind
     sequence: int
     step: int
     confirmed: bool = False
     raised: int = 0
-    """How often the step was raised. The margin doubles each time, to catch up with very fast steps."""
+    """How often the step was raised. Its margin over the furthest rank doubles each time, to outrun fast steps."""
     signal: int = 0
     """The signal that the script's handler gets after the save for a stop, or 0."""
 
 
 def propose(places: Iterable[RankPosition], kind: StopKind, sequence: int) -> StopProposal:
-    """Return the initial request: one step ahead of the furthest rank, and at least step 1."""
+    """Return the first proposal: one step ahead of the furthest rank, and at least step 1."""
     return StopProposal(kind, sequence, max((place.step for place in places), default=0) + 1)
 
 
 def advance_proposal(ask: StopProposal, places: list[RankPosition]) -> StopProposal:
-    """Return the request unchanged, confirmed, or raised to a later step under the next sequence number."""
+    """Return the proposal unchanged, confirmed, or raised to a later step under the next sequence number."""
     if ask.confirmed or not places:
         return ask
     if all(place.acknowledged >= ask.sequence for place in places):
         return replace(ask, confirmed=True)
     if any(place.acknowledged < ask.sequence and place.step > ask.step for place in places):
         margin = min(2**ask.raised, MAX_MARGIN)
-        foremost = max(place.step for place in places)
-        return replace(ask, sequence=ask.sequence + 1, step=foremost + margin, raised=ask.raised + 1)
+        furthest_step = max(place.step for place in places)
+        return replace(ask, sequence=ask.sequence + 1, step=furthest_step + margin, raised=ask.raised + 1)
     return ask

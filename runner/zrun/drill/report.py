@@ -50,20 +50,18 @@ class Report:
 
     folder: Path
     baseline_run: RunResult
-    """The baseline, which is the first run without faults."""
     disturbed: RunResult
     outcomes: Sequence[Outcome]
     """How the job has dealt with each fault. It is empty for `--fault none`, which only tests determinism."""
     step_comparison: Comparison
-    """The step-by-step comparison of the baseline and the disturbed run."""
     problems: Sequence[str]
     overrides: Sequence[str]
     left_out_from: int | None
-    """The step at which a poisoned batch was skipped."""
+    """The step at which the job has skipped a *poisoned* batch, which is one that the drill has made fail."""
     answer: Answer
     """Whether the job resumes exactly, and which differences are due to the resume or to chance."""
     control_run: RunResult | None = None
-    """The second undisturbed run, if one was needed."""
+    """A second run without faults, made if needed to tell whether a difference is due to chance."""
     restore_check: Check = field(default_factory=Check)
     """Whether each resume began with the state that the same run had earlier at that step."""
     saved_files_check: Check = field(default_factory=Check)
@@ -111,7 +109,7 @@ def _row(outcome: Outcome) -> list[str]:
 def format_summary(report: Report) -> list[str]:
     """Return the lines below the table: the comparison, the verdict and any problems."""
     compared = report.step_comparison
-    aspect_results = " · ".join(f"{aspect} {outcome}" for aspect, outcome in compared.outcome_by_aspect.items())
+    aspect_results = " · ".join(f"{aspect} {equality}" for aspect, equality in compared.outcome_by_aspect.items())
     repeats = f", {compared.repeated_step_count} repeated across all ranks" if compared.repeated_step_count else ""
     lines = [f"{aspect_results}  ({compared.steps} steps{repeats})"]
     checks = _name_checks(report)
@@ -172,9 +170,9 @@ def _describe_unseen(report: Report) -> str:
 
 def _describe_pass(report: Report) -> str:
     """Return the text after "PASSED: ", which claims only what the drill has tested."""
-    if not report.outcomes:
-        has_weights = report.step_comparison.outcome_by_aspect[WEIGHTS] == EQUAL
-        return "the script is deterministic" if has_weights else "the runs are equal in what was compared"
+    if not report.outcomes:  # no fault was injected
+        has_equal_weights = report.step_comparison.outcome_by_aspect[WEIGHTS] == EQUAL
+        return "the script is deterministic" if has_equal_weights else "the runs are equal in what was compared"
     match report.answer.resume:
         case Resume.EXACT:
             return "every fault was survived, and the job resumes exactly"
@@ -198,34 +196,33 @@ def _describe_failure(report: Report) -> str:
 
 
 def _explain(report: Report) -> list[str]:
-    """Say how the drill has told the resume from chance, and what to do.
-
-    `wrong` is the first difference that the resume has caused, and `by_chance` the first that appeared without a fault.
-    """
-    wrong = report.answer.resume_difference
+    """Say how the drill has told the resume from chance, and what to do."""
+    by_resume = report.answer.resume_difference
     by_chance = report.answer.chance_difference
     lines = []
+    # Why a difference is put down to chance. A drill without faults, and so without `outcomes`, need not say that.
     if by_chance is not None and by_chance == report.step_comparison.first_difference and report.outcomes:
         lines.append("The runs differ before the first fault.")
     elif by_chance is not None and report.outcomes:
         lines.append(f"Two runs without faults differ too: {by_chance.describe('first', 'second')}")
 
+    # Why a difference is put down to the resume.
     if report.restore_check.differences:
         # This check compares the state after a resume with the same run's state before the fault.
         lines.append("Both values are from the disturbed run, so the resume causes this.")
-    elif wrong is not None and by_chance is not None:
-        lines.append(f"The script is not deterministic, but this differs only after a resume: {wrong}")
-    elif wrong is not None:
+    elif by_resume is not None and by_chance is not None:
+        lines.append(f"The script is not deterministic, but this differs only after a resume: {by_resume}")
+    elif by_resume is not None:
         lines.append("Two runs without faults are equal, so the resume causes this.")
 
-    if wrong is not None:
-        lines.append(_LIKELY_CAUSES[wrong.what])
+    if by_resume is not None:
+        lines.append(_LIKELY_CAUSES[by_resume.what])
     elif by_chance is not None:
         lines.append(_MAKE_DETERMINISTIC)
 
     if report.answer.resume is Resume.STARTED_OVER:
         lines.append("The script has to save before a fault, and to load that checkpoint at a restart.")
-        if report.baseline_run.ended_early:
+        if report.baseline_run.ended_early:  # the drill has stopped the script before its last step
             lines.append(
                 f"If its first save comes after step {report.baseline_run.run_trace.last_step}, raise --steps."
             )

@@ -54,7 +54,7 @@ class Command:
 
     Attributes:
         named: `--name` was given, which identifies the run whatever the arguments.
-        resume: The id given with `--resume`; empty without one, and None without the option.
+        resume: "JOB" for `--resume=JOB`, "" for a bare `--resume`, and None without the option.
         step: The checkpoint to go back to, if any.
         skip_batches: The range of steps whose batches are then left out.
         port: Where this command's coordinator will await other nodes, or 0.
@@ -150,7 +150,7 @@ class Command:
         """Return how this command differs from the recorded one, or None if they have too little in common."""
         if record.identity is None:
             return self._compare_old(record)
-        # The record holds only digests, salted with its run's id. `with_hashed_texts` turns our identity into the same form.
+        # The record holds only hashes, salted with its run's id, so ours must be hashed alike.
         return self.invocation.identity.with_hashed_texts(record.folder.job).compare(record.identity)
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
@@ -222,6 +222,7 @@ class CommandRun(StoredRun):
     @cached_property
     def match(self) -> Match | None:
         """How the run's command differs from this one, or None if they have too little in common."""
+        # The run has no record of its command, so only the arguments in its spec can be compared.
         if (record := command_record.read(self.folder.root)) is None:
             has_same_arguments = read_spec(self.folder)["run"] == self.command.spec.run
             return Match(is_recorded=False) if has_same_arguments else None
@@ -270,6 +271,7 @@ class CommandRun(StoredRun):
 
     @cached_property
     def differences(self) -> str:
+        """The changed settings and variables as text for the user, or ""."""
         changes = list_changes(read_spec(self.folder), self.command.spec)
         if self.match is not None:
             changes += [f"another value of {name}" for name in self.match.changed_variables]
@@ -291,7 +293,7 @@ class CommandRun(StoredRun):
 
     @property
     def refusal(self) -> str:
-        """Why a rank has refused to continue the run, or "". The rank writes that into the file `unasked`."""
+        """Why a rank has refused to continue the run, or "". The rank writes that into the marker from `record`."""
         with suppress(OSError):
             return read_plain(self.folder.auto_resume_marker) if self.state == JobState.FAILED else ""
         return ""
@@ -307,12 +309,14 @@ class CommandRun(StoredRun):
 
     @property
     def deleted_output_folders(self) -> list[str]:
-        """The run's output folders that someone has deleted."""
         return find_deleted_outputs(self.folder, self.command.runs_dir)
 
 
 def continue_attempts(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> JobSpec:
-    """Return `spec` with the number of attempts that the run made before it had this directory."""
+    """Return `spec` with the number of attempts that the run made in a directory that is gone.
+
+    Its checkpoints bear those attempts' numbers, so the count must not start again at 1.
+    """
     stored = read_spec(folder)["torchrun"]
     earlier_attempts = choice.earlier_attempts or (stored["earlier_attempts"] if stored else 0)
     if spec.torchrun is None or not earlier_attempts:

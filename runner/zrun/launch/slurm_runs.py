@@ -1,6 +1,6 @@
 """Ties a run to the Slurm job around this launch, and finds what that job's submission or last allocation has left.
 
-A run's SlurmRecord names its Slurm job. The record's `requeue_count` says which allocation has last *begun* the run:
+A run's SlurmRecord names its Slurm job. The record's `restarts` says which allocation has last *begun* the run:
 
     zrun submits the job              None
     the first allocation: `begin`     0
@@ -9,7 +9,7 @@ A run's SlurmRecord names its Slurm job. The record's `requeue_count` says which
 So a run is *left to* this allocation while that number is None or below Slurm's. If the user has submitted a batch
 script of their own, `begin` creates the record, and it has no `submission`.
 
-The second part keeps the job file's text, so that an edit does not change a job that Slurm requeues.
+The module also keeps the job file's text, so that an edit does not change a job that Slurm requeues.
 """
 
 import time
@@ -55,11 +55,7 @@ def find_submitted(runs_dir: Path) -> RunFolder | None:
 
 
 def _own_runs(runs_dir: Path) -> list[RunFolder]:
-    """Return the runs of the enclosing Slurm job, newest first.
-
-    This leaves out a run that was dropped because it matched an earlier training (`read_match`), and a run with files
-    of another user (`describe_foreign_ownership`).
-    """
+    """Return the runs of the enclosing Slurm job that it may continue, newest first."""
     if slurm_job.from_env() is None:
         return []
 
@@ -85,6 +81,7 @@ def begin(folder: RunFolder, submission: Submission | None = None) -> None:
     """Record that the enclosing batch job has begun the run. Outside a batch job, remove the run's SlurmRecord."""
     job = slurm_job.from_env()
     record = slurm_record.read(folder)
+    # zrun's submission or an earlier allocation has written the record already, so only its count changes.
     if job is not None and record is not None and is_left_to_us(folder):
         record["restarts"] = job.requeue_count
         slurm_record.write(folder, record)
@@ -94,7 +91,8 @@ def begin(folder: RunFolder, submission: Submission | None = None) -> None:
     slurm_record.withdraw_stop(folder)
     cluster = env.get("SLURM_CLUSTER_NAME")
     scontrol_fields = slurm_commands.describe(job.id, timeout_s=slurm_job.URGENT_S) if job and cluster else {}
-    if job is None or not cluster or scontrol_fields.get("BatchFlag") == "0":  # Slurm requeues only batch jobs
+    # Only a batch job needs a record, because Slurm requeues no other. BatchFlag is "0" under `salloc`, for example.
+    if job is None or not cluster or scontrol_fields.get("BatchFlag") == "0":
         slurm_record.locate(folder).unlink(missing_ok=True)
         return
 
@@ -135,7 +133,7 @@ def find_job_file(runs_dir: Path, file: Path) -> str | None:
 
 
 def _may_be_generated(file: Path) -> bool:
-    """Whether the file may have been written in this allocation."""
+    """Whether the file may have been written in this allocation, as by `envsubst > job.yaml` in the batch script."""
     with suppress(FileNotFoundError):
         age_s = time.time() - max(file.stat().st_ctime, file.lstat().st_ctime)
         run_time_s = slurm_job.seconds_used()

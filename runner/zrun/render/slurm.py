@@ -45,7 +45,7 @@ def render(request: RenderRequest) -> RenderResult:
     # The user's options come from the job file, and from after `--` on the command line.
     flags = job_options(spec) | parse_flags(request.scheduler_options)
     hints: list[str] = []
-    no_kill = wants_no_kill(spec, flags, hints)
+    no_kill = wants_no_kill(spec, flags, hints)  # with sbatch's --no-kill, the job outlives a failed node
     agent_options = options_for_agents(request, flags, hints)
 
     sbatch_flags = without_agent_flags(flags)
@@ -80,7 +80,6 @@ def _body(request: RenderRequest, agent_options: list[str]) -> str:
     launch = f"{shlex.quote(request.zrun_command)} launch --on slurm"
     script_arguments = ["--", *request.without_secrets(request.arguments)] if request.arguments else []
     redirections, documents = _here_documents(request)
-    # `request.forwarded_options` has the options that are passed on to `zrun launch`, such as --set.
     words = [
         shlex.join(request.without_secrets(request.forwarded_options)),
         *redirections,
@@ -110,6 +109,7 @@ def _here_documents(request: RenderRequest) -> tuple[list[str], str]:
         (text,) = request.without_secrets([content])
         text = text.replace("\r\n", "\n").removesuffix("\n")  # sbatch refuses DOS line breaks
 
+        # A line that equals the delimiter would end the document early.
         delimiter = "END"
         while delimiter in text.split("\n"):
             delimiter += "_"

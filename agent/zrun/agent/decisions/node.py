@@ -38,7 +38,7 @@ class NodeMachine:
     """The state machine of one job, for one incarnation of the agent.
 
     Each event is handled in two passes. `_apply` records it in the NodeState. `_drive` then asks each topic's module
-    for what is due, whatever the event was. Both append their actions to `state.pending_actions`, which `handle` returns.
+    for what is due, whatever the event was. Both append to `state.pending_actions`, which `handle` returns.
     """
 
     def __init__(self, job: str, node: str, limits: e.SpecChanged, *, has_gpus: bool = False) -> None:
@@ -82,6 +82,7 @@ class NodeMachine:
                 state.record.setup_until = None
                 # `state.setup` says that the setup commands must still run, as they must again after a failure.
                 state.setup = failure is not None
+                # Outside SETUP, the attempt is being stopped, so the end of the commands is no failure of the node.
                 state.record.node_failure = failure if state.doing == Doing.SETUP else None
             case e.SpecChanged(setup, setup_s, exit_s, standby_bytes):
                 state.setup = setup
@@ -140,7 +141,7 @@ class NodeMachine:
             case e.PreemptRequested():
                 state.term_seen = True
             case e.GracefulShutdown(within_s, why):
-                # A job's only node can save and stop `ending_without_coordinator`. A stop of several nodes needs the coordinator.
+                # A job's only node can save and stop by itself. Several nodes need the coordinator to agree on a step.
                 if not state.has_peers:
                     state.ending_without_coordinator = Ending(End.SAVE, within_s, why, signalled=True)
             case e.ImmediateShutdown(why):
@@ -164,10 +165,10 @@ class NodeMachine:
     def _order_received(self, order: JobOrder) -> None:
         self.state.order = order
         if order.run is None:
-            # Only an attempt after `newest_attempt_seen` is ever started, so a delayed order cannot start this one any more.
+            # The node is to run nothing. Count the attempt as seen, so that a delayed older order cannot start it.
             self.state.newest_attempt_seen = max(self.state.newest_attempt_seen, order.attempt)
         elif order.run.attempt == self.state.record.attempt and order.run != self.state.record.plan:
-            start.plan_changed(self.state, order.run)
+            start.plan_changed(self.state, order.run)  # as when the rendezvous store has got a new port
 
     def _heartbeats_read(self, heartbeats: dict[int, HeartbeatState]) -> None:
         state = self.state
@@ -188,7 +189,8 @@ class NodeMachine:
     def _mark_signalled(self, ranks: list[int], unix: float) -> None:
         """Record when zrun first signalled these ranks. What happens to them afterwards is not a cause of failure."""
         record = self.state.record
-        for worker in (*map(record.worker, ranks), *record.living_children):  # a signal for the script reaches them
+        # A signal for the script also reaches the ranks that it has started itself.
+        for worker in (*map(record.worker, ranks), *record.living_children):
             if worker.signalled_unix is None:
                 worker.signalled_unix = unix
 
@@ -232,7 +234,7 @@ class NodeMachine:
 
         if ending.how == End.KILL:
             diagnostics.shorten_collection(state)
-        # An agent that must exit (`exit_reason`) or is partitioned (`partition_reason`) cannot afford any delay.
+        # An agent that must exit, or that is cut off from the others, cannot afford any delay.
         if state.exit_reason or state.record.partition_reason or not self._delays_ending(ending):
             stop.drive_ending(state, ending)
 
@@ -303,7 +305,7 @@ class NodeMachine:
 
     # Cleanup, and failures of the shim or the agent
     #
-    # A *cleanup* is the shim's killing of all the job's processes. `record.is_kill_pending` is set until it has finished.
+    # A *cleanup* is the shim's killing of all the job's processes. `record.is_kill_pending` is set until it ends.
     # A new shim begins with a cleanup, so starting one also clears away what a dead shim or agent has left.
 
     def _request_cleanup(self, why: str) -> None:
@@ -320,7 +322,7 @@ class NodeMachine:
         record = self.state.record
         record.is_kill_pending = False
         record.is_torchrun_running = False
-        record.is_cleanup_done = True  # the attempt has been cleaned up
+        record.is_cleanup_done = True
         snapshots.track_snapshots(state)
 
         for worker in (*record.workers.values(), *record.living_children):
@@ -348,6 +350,7 @@ class NodeMachine:
         if state.doing == Doing.IDLE:
             return
 
+        # The shim's death ends the attempt, unless all ranks have already succeeded.
         if not finish.all_succeeded(state):
             if state.doing in (Doing.SETUP, *ACTIVE_STATES):
                 self._blame_shim(event)

@@ -82,11 +82,11 @@ def own_folders() -> list[Path]:
     """Return this process's cgroup directories in the usable hierarchies, v2 first."""
     mounts = [line.split() for line in read_or_empty(Path("/proc/self/mountinfo")).splitlines()]
     # A line is like "7:pids:/user.slice" for cgroup v1, and "0::/user.slice" for v2.
-    groups = [line.split(":", 2) for line in read_or_empty(Path("/proc/self/cgroup")).splitlines()]
+    memberships = [line.split(":", 2) for line in read_or_empty(Path("/proc/self/cgroup")).splitlines()]
     folders: list[Path] = []
     # cgroup v2 is listed without a controller's name.
     for controller in ("", *V1_HIERARCHIES):
-        for _, controllers, path in groups:
+        for _, controllers, path in memberships:
             if controller in controllers.split(","):
                 folders += [
                     place for mount in mounts if (place := _locate_in_mount(mount, controller, path)) is not None

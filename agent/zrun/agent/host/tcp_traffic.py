@@ -26,7 +26,10 @@ _COUNTERS: Final = struct.Struct("=120xQQ")
 
 
 def tcp_bytes(ignored_port: int = 0) -> dict[int, int]:
-    """Socket inode -> bytes transferred so far; empty where the kernel does not tell."""
+    """Socket inode -> bytes transferred so far; empty where the kernel does not tell.
+
+    `ignored_port` is for torch's store, whose traffic is no sign of progress: NCCL polls it during a hang too.
+    """
     counters = {}
     for family in (socket.AF_INET, socket.AF_INET6):
         try:

@@ -5,7 +5,7 @@ that, such as loader workers.
 
 A `Holder` is one part of a family: the rank's own process, its loader workers, or its other children. A `Reading` has a
 resource's use, its limit, and the *room* that is left. Host memory and /dev/shm get one reading for the node, with each
-holder's share. Open files, address space and mappings get one per holder, and GPU memory one per rank.
+holder's part in `shares`. Open files, address space and mappings get one per holder, and GPU memory one per rank.
 
 zrun's own memory is no leak, and is subtracted: its snapshots, and the *staged* copy from which a checkpoint is
 written.
@@ -67,8 +67,9 @@ class _Process:
     holder: Holder
     pid: int
     private: int
-    """Its resident anonymous memory, in bytes. `shared` is its resident shared memory."""
+    """Its resident anonymous memory, in bytes."""
     shared: int
+    """Its resident shared memory, in bytes."""
     address_space: int
     open_files: int
     open_files_limit: int
@@ -119,6 +120,7 @@ class UsageMeter:
             holder: max(group, key=lambda process: process.private).pid for holder, group in by_holder.items()
         }
         rank_usages = tuple(_summarize(rank, family) for rank, family in families.items())
+        # A resource without a limit, as under `ulimit -v unlimited`, cannot run out, so the detector does not get it.
         sample = Sample(now, step, [reading for reading in readings if reading.limit], largest_pids)
         return sample, NodeUsage(rank_usages, shm.used, shm.limit)
 
@@ -138,20 +140,21 @@ class UsageMeter:
 
     def _read_host_memory(self, families: Sequence[list[_Process]], in_shm: int, zrun_memory: ZrunMemory) -> Reading:
         """Return the node's reading. `in_shm` is the number of bytes in /dev/shm, without zrun's own."""
-        shares: dict[Holder, int] = defaultdict(int)
+        bytes_by_holder: dict[Holder, int] = defaultdict(int)
         private = 0
         shared = 0
         for family in families:
             for process in family:
-                shares[process.holder] += process.private
+                bytes_by_holder[process.holder] += process.private
                 private += process.private
-            sharer = max(family, key=lambda process: process.shared)  # a rank and its workers mostly map the same pages
-            shares[sharer.holder] += sharer.shared
-            shared += sharer.shared
+            # A rank and its workers mostly map the same shared pages, so only the process with the most counts.
+            largest = max(family, key=lambda process: process.shared)
+            bytes_by_holder[largest.holder] += largest.shared
+            shared += largest.shared
         used = private + max(shared, in_shm)  # a file in /dev/shm takes memory even if no rank has mapped it
 
         # Ranks may be in different cgroups. Ask one rank of each, and take the cgroup with the least free memory.
-        one_per_cgroup = {read_proc(rank.pid, "cgroup"): rank.pid for rank, *_ in families}
+        one_per_cgroup = {read_proc(rank_process.pid, "cgroup"): rank_process.pid for rank_process, *_ in families}
         free, limit = min(read_memory(pid=pid) for pid in one_per_cgroup.values())
         # zrun would free its own memory before the job runs out, so that counts as room.
         room = free + zrun_memory.total
@@ -165,7 +168,7 @@ class UsageMeter:
             limit = self._allocation
             largest_shared = max(process.shared for family in families for process in family)
             room = min(room, max(0, limit - private - largest_shared))
-        return Reading(Resource.HOST_MEMORY, used, room, limit, limit_name, shares=shares)
+        return Reading(Resource.HOST_MEMORY, used, room, limit, limit_name, shares=bytes_by_holder)
 
     def _read_own_limits(self, holder: Holder, group: Sequence[_Process]) -> Iterator[Reading]:
         """Yield a reading for each limit per process, taken from the holder's process that is nearest to that limit."""
@@ -228,9 +231,9 @@ def _count_open_files(pid: int) -> int | None:
 def _probe(child: _Process, before: _Probe | None, now: float) -> _Probe:
     """Estimate what a child shares with its parent. If the kernel hides that, assume all it had when first seen."""
     maps = mappings.read_maps(child.pid)
-    share = mappings.inherited_share(child.pid, maps)
-    if share is not None:
-        inherited = int(share * child.private)
+    inherited_fraction = mappings.inherited_share(child.pid, maps)
+    if inherited_fraction is not None:
+        inherited = int(inherited_fraction * child.private)
     else:
         inherited = child.private if before is None else before.inherited
     return _Probe(now, inherited, mappings.summarize(maps))

@@ -20,7 +20,7 @@ from zrun.capture.script.syntax import SourceFile
 _DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
 """The arguments of progress bars, which do not affect the items."""
 _CALL_DEPTH: Final = 2
-"""How many levels of the script's own functions are followed from a header."""
+"""How many levels of the script's own functions are followed from a header. Names below that go unnoticed."""
 DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
 """The names of functions that draw random numbers."""
 _GLOBAL_SHUFFLE: Final = re.compile(r"((np|numpy)\.)?random\.(shuffle|permutation)|torch\.randperm")
@@ -43,9 +43,9 @@ class Header:
     generators: frozenset[str]
     """The called names that are the script's own generator functions."""
     unseeded_generators: frozenset[str]
-    """The generator functions that draw from a global random generator, and do not seed it."""
+    """Those of `generators` that shuffle with the global random state, and do not seed it."""
     nonlocally_assigned_names: frozenset[str]
-    """The variables that some function of the file assigns from outside their scope."""
+    """The variables that some function of the file assigns through `global` or `nonlocal`."""
 
     def obstacle(self, *, is_outermost: bool) -> str | None:
         """Return why the header would give other items in a resume, or None.
@@ -82,7 +82,7 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
     followed: set[str] = set()
     for _ in range(_CALL_DEPTH):
         names = variables | _attributes_in(nodes)
-        if "len" in names:
+        if "len" in names:  # `len(dataset)` may call the script's own method
             names.add("__len__")
         for function in find_functions(names - followed, texts):
             inside = _evaluated_again(function)
@@ -92,12 +92,12 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
 
     # Of the calls inside those functions, only the ones that draw random numbers count.
     calls |= set(filter(DRAWS.fullmatch, _calls_in(nodes)))
-    used = frozenset(name for node in nodes if isinstance(node, ast.Call) for name in _used_by(node))
+    names_used_in_calls = frozenset(name for node in nodes if isinstance(node, ast.Call) for name in _used_by(node))
     return Header(
         variables=frozenset(variables),
         attributes=frozenset(_attributes_in(nodes) | _constant_keys_in(nodes)),
         calls=frozenset(calls),
-        names_used_in_calls=used,
+        names_used_in_calls=names_used_in_calls,
         generators=frozenset(function.name for function in generators),
         unseeded_generators=frozenset(function.name for function in generators if _shuffles(function)),
         nonlocally_assigned_names=source.nonlocally_assigned_names,
@@ -165,9 +165,9 @@ def _used_by(call: ast.Call) -> set[str]:
 
 
 def _shuffles(function: ast.FunctionDef) -> bool:
-    """Return whether a function surely shuffles with a global random generator that it has not seeded.
+    """Return whether a function surely shuffles with the global random state, without having seeded it.
 
-    Only its own statements count, because a branch or loop may draw nothing.
+    Only its top-level statements count, because a branch or loop may draw nothing.
     """
     if "seed" in ast.unparse(function):
         return False

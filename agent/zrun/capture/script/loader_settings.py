@@ -3,7 +3,8 @@
 A resume begins the interrupted pass again, and must get the same batches. That takes two things:
 
 - The *premises*, such as a sampler's weights, have not changed since the pass began (`premises_of`).
-- A stream's counters are set back to what they were before the pass (`stream_integers_of`, then `restore_stream_integers`).
+- A stream's integers, such as its count of epochs, are set back to what they were before the pass
+  (`stream_integers_of`, then `restore_stream_integers`).
 """
 
 from collections.abc import Iterator
@@ -30,7 +31,7 @@ def premises_of(loader: Any) -> dict[str, Any]:
     description = f"the sampler of {name}, which has drawn this epoch's order already"
     premises: dict[str, Any] = {description: _contents_of_sampler(loader)}
     if loader.num_workers:
-        exemptions = Exemptions()
+        exemptions = Exemptions()  # the attributes that the user has listed in `checkpoint.transient`
         for path, value in _settings_of(loader.dataset, name):
             if not exemptions.covers(path):
                 description = f"{path} during an epoch, while the loader's workers have old copies"
@@ -53,7 +54,7 @@ def _contents_of_sampler(loader: Any) -> list[Any]:
 def _samplers_of(loader: Any) -> list[Any]:
     """Return the loader's samplers, followed by those that they wrap, at any depth.
 
-    None stands for an absent sampler. It stays in the list, because `restore_stream_integers` matches old saves to it by position.
+    None stands for an absent sampler. It stays in the list, because old saves are matched to that by position.
     """
     samplers = [loader.sampler, loader.batch_sampler]
     unvisited = list(samplers)
@@ -67,7 +68,10 @@ def _samplers_of(loader: Any) -> list[Any]:
 
 
 def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterator[tuple[str, Any]]:
-    """Yield the numbers and words among the attributes of an object, and of the objects that it holds."""
+    """Yield the public numbers and strings of an object and of those it holds, such as ("Images.crop.size", 224).
+
+    A change of a private attribute, or of one below `depth`, goes unnoticed.
+    """
     for name, value in list(dict_of(owner).items()):
         if name.startswith("_") or isinstance(value, (type, ModuleType)):
             continue
@@ -78,9 +82,9 @@ def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterato
 
 
 def stream_integers_of(loader: Any) -> list[dict[str, int]]:
-    """Return the integers of a loader's stream. Many count their epochs in `__iter__`, and shuffle by that.
+    """Return the integers of a loader's stream. Many streams count their epochs in `__iter__`, and shuffle by that.
 
-    For example, a stream gives `[{"epoch": 2}]`, and any other dataset `[]`. Saves store this list; see `restore_stream_integers`.
+    For example, a stream gives `[{"epoch": 2}]`, and any other dataset `[]`. Saves store this list.
     """
     if not isinstance(loader.dataset, IterableDataset):
         return []

@@ -57,7 +57,7 @@ def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) 
     """
     fault = _fault_in(cause)
     if fault not in {FaultClass.CRASH, *_WITHOUT_EXCEPTION}:
-        return None
+        return None  # such as a lost node or a preemption, which no state can cause
     # These errors did not directly follow a restore, so they are the script's own.
     script_errors = [entry for entry in entries if entry["event"] == _RAISED and not entry["follows_restore"]]
     if any(entry["step"] == step for entry in script_errors):
@@ -77,7 +77,7 @@ def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) 
 def _began_with_restore(fault: str, step: int, previous_attempt: list[Entry]) -> bool:
     """Whether this hang or lack of memory first appeared right after the previous attempt had restored `step`."""
     if any(entry["event"] == "stepped" for entry in previous_attempt):
-        return False
+        return False  # the training got under way after the restore
     restores = (entry for entry in previous_attempt if entry["event"] == _RESTORED and entry["step"] == step)
     # A restore's `cause` says how the attempt before it had ended. The same fault there predates the restore.
     return any(_fault_in(restore["cause"]) != fault for restore in restores)

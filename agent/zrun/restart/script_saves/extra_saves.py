@@ -36,12 +36,14 @@ class ExtraSaves:
 
     zrun deletes an extra save only while it has exactly the recorded files. One to which someone has added files stays,
     and still counts for no rotation of the program.
+
+    A `name` is always a whole path or URL, in the spelling that `name_of` gives it.
     """
 
     def __init__(self, rank: RankContext) -> None:
         self.rank = rank
         self.training_id = ""
-        """Names the current training, if that is known."""
+        """Tells the trainings of a script that has several apart. It is "" if the current one is unknown."""
         self.pause_file_tracking: Callable[[], AbstractContextManager[None]] = nullcontext
         """Keeps zrun's own file operations from being taken for the script's."""
         self.file_listeners: list[Callable[[FileEvent], object]] = []

@@ -34,6 +34,7 @@ def extra_arguments(rank: RankContext) -> list[str]:
         return []
     arguments = _on_this_node(rank)
     node_count = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
+    # Only one node may see the checkpoint, as on a local disk. All ranks must still get the same arguments.
     if node_count > 1:
         arguments = of_any_rank(rank, arguments, "restart-args")
 
@@ -50,7 +51,7 @@ def _on_this_node(rank: RankContext) -> list[str]:
     """Return `restart.args` with its placeholders filled in, or nothing if this node sees no checkpoint for it."""
     words = list(rank.settings.restart_args)
     tracker = hooks.current()
-    names_checkpoint = any(map(latest.PLACEHOLDER.search, words))
+    names_checkpoint = any(map(latest.PLACEHOLDER.search, words))  # as in `--resume {checkpoint}`
     # `committed` is the step of zrun's own newest checkpoint, which is reason enough for a flag like `--resume`.
     if rank.settings.committed is not None and not names_checkpoint:
         return words

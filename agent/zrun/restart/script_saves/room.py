@@ -45,23 +45,26 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
 
     with Guard("freeing of disk space", rank.warn):
         # `find_failed_write` also notes its result on the exception, where the error report finds it.
-        write = failed_writes.find_failed_write(with_causes(error), target)
-        if write is None:  # the error has nothing to do with disk space
+        failed_write = failed_writes.find_failed_write(with_causes(error), target)
+        if failed_write is None:  # the error has nothing to do with disk space
             return False
-        affected_holders = [holder for holder in holders if _is_on_failed_disk(holder.directory, write)]
+        affected_holders = [holder for holder in holders if _is_on_failed_disk(holder.directory, failed_write)]
         if not affected_holders:
             return False
 
-        # If the file is unknown, `_is_on_failed_disk` has probed these holders' disks, and found them full.
-        if write.is_full or write.file is None:
+        # The disk is provably full if the failed write says so. It also is if the file is unknown, because
+        # `_is_on_failed_disk` has then chosen the holders by a probe.
+        if failed_write.is_full or failed_write.file is None:
             for holder in affected_holders:
                 holder.free()
             return True
 
         # The disk has room by now, perhaps because another rank has just freed space, so a second write may succeed.
-        # Only `retry_if_disk_full` passes a `target`. Other callers may not write again, so the warning could be untrue for them.
+        # The warning promises that write. Only `retry_if_disk_full` is sure to make it, and only it passes a `target`.
         if target is not None:
-            rank.warn(f"writing {write.file} has failed although its disk has room, so zrun calls the save once more")
+            rank.warn(
+                f"writing {failed_write.file} has failed although its disk has room, so zrun calls the save once more"
+            )
         return True
     return False  # the guard has turned an error into a warning
 

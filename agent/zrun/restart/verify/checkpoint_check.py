@@ -3,8 +3,8 @@
 At each save, zrun samples the weights and the optimizers. Those samples are the save's *reference*. A script may read
 several checkpoints, so `Resume.candidates` has a reference for each, and the loaded weights must match one of them.
 
-If zrun has started the resume (`Resume.is_caused_by_zrun`), weights that differ are repaired where possible, and otherwise end
-the job. Any other difference is reported as a risk. What cannot be compared counts neither as equal nor as different.
+If zrun has caused the resume, weights that differ are repaired where possible, and otherwise end the job. Any other
+difference is reported as a risk. What cannot be compared counts neither as equal nor as different.
 """
 
 from typing import NamedTuple
@@ -84,6 +84,7 @@ class CheckpointCheck:
     def report_weights(self, resume: Resume, match: Match) -> None:
         """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
         _, reference, comparison = match
+        # A repair that has raised may have left some tensors wrong, so no difference is excused after it.
         has_repair_failed = self._repair_guard.disabled
         if comparison.equal and reference.rank != self._rank.rank and not has_repair_failed:
             # The reference is another rank's, and some tensors match, so this rank has loaded the checkpoint. The rest

@@ -45,11 +45,8 @@ class ClassNames:
                 framework_names.update(*by_member(base).values())
 
         self.script_names = set[str]().union(*script_methods.values())
-        """The names that the script's methods mention."""
         self.framework_only_names = framework_names - self.script_names
-        """The names that only a framework's methods mention."""
         self.all_framework_names = framework_names
-        """All names that a framework's methods mention, whether or not the script's do too."""
 
         in_load_hooks = _reachable(load_hooks, script_methods)
         # With setattr(), vars() or __dict__, a hook can also set attributes that it does not mention.
@@ -62,13 +59,13 @@ class ClassNames:
         internals = _MODULE_INTERNALS if issubclass(kind, nn.Module) else ()
         with_weights = [name for package in self.packages for name in _PART_OF_WEIGHT.get(package, ())]
         self.ignored = {*internals, *usage.forward_output_names, *process_bound, *with_weights}
-        """The names that are never saved. `usage.forward_output_names` are those that forward() assigns and no method reads."""
+        """The names that are never saved. A *forward output* is one that forward() assigns and no method reads."""
 
         members = (member for base in reversed(usage.user_classes) for member in vars(base).items())
         self.mutable_class_attributes = {
             name: value for name, value in members if type(value) in {list, dict} and not name.startswith("__")
         }
-        """Class attributes that an instance can change in place."""
+        """Such as `history = []` in the class's body, which an instance can change in place."""
 
 
 def _reachable(entry_points: Collection[str], methods: dict[str, set[str]]) -> set[str]:

@@ -1,7 +1,7 @@
 """Recognizes the readings of a clock among a script's attributes, because a resume must not restore them as they are.
 
 A restored start time would count the time in the queue, and a monotonic clock differs between hosts. So a save stores
-a reading as the clock's name and a number of seconds from now, and the resume computes a new value with `clock_value_after`.
+a reading as the clock's name and a number of seconds from now, from which `clock_value_after` computes a new value.
 
 A count of tokens may be as large as a Unix time. So a number is taken for a reading only if it is in a clock's range,
 and the class's source agrees. `self.deadline = time.time() + 600` passes both tests: the value lies between the start
@@ -26,11 +26,11 @@ _CLOCKS: Final[dict[str, Callable[[], Any]]] = {
     "monotonic": time.monotonic,
     "monotonic_ns": time.monotonic_ns,
 }
-"""The names are stored. On Linux, `perf_counter` is the monotonic clock."""
+"""Saves contain these names, so they must not change. On Linux, `perf_counter` is the monotonic clock."""
 _PER_SECOND: Final = {"time": 1, "time_ms": 10**3, "time_ns": 10**9, "monotonic": 1, "monotonic_ns": 10**9}
 _DATE: Final = "datetime"
 _UTC_DATE: Final = "datetime_utc"
-"""The clock of a datetime with any time zone, which is restored in UTC. `_DATE` is that of one without a zone."""
+"""Two more clock names: for a datetime without a time zone, and for one with any zone, which is restored in UTC."""
 _DAY_S: Final = 86400
 _FURTHEST_DEADLINE_S: Final = 31 * _DAY_S
 _CLOCK_WORD: Final = re.compile(r"(^|_)(time|timer|timestamp|clock|now|monotonic|perf_counter|deadline)($|_)")
@@ -46,7 +46,7 @@ class Clocks:
         self._calls: dict[tuple[type, str], set[str]] = {}
         """The cache of `_calls_behind`."""
         self._leads: dict[str, tuple[Any, float]] = {}
-        """For each attribute's path, its latest reading and what `lead_s` has returned for it."""
+        """For each attribute that `lead_s` was asked about, its latest reading and the answer."""
         age_s = _process_age_s()
         self._earliest = {name: read() - age_s * _PER_SECOND[name] for name, read in _CLOCKS.items()}
         """What each clock read when this process began. A smaller number cannot be one of its readings."""
@@ -64,8 +64,8 @@ class Clocks:
             now = _CLOCKS[name]()
             # A Unix time within this process's life, with a fraction, cannot be a count. The code need not agree.
             is_unmistakable = name == "time" and value <= now and value != int(value)
-            fits = value <= now + _FURTHEST_DEADLINE_S * _PER_SECOND[name]
-            if is_unmistakable or (fits and self._may_read(name, owner, attribute)):
+            is_in_range = value <= now + _FURTHEST_DEADLINE_S * _PER_SECOND[name]
+            if is_unmistakable or (is_in_range and self._may_read(name, owner, attribute)):
                 return name
         return None
 
@@ -80,11 +80,12 @@ class Clocks:
         return _DATE if date.tzinfo is None else _UTC_DATE
 
     def is_temporary_path(self, value: Any, owner: type, attribute: str) -> bool:
+        """Whether the value names a temporary file or folder, as after `self.cache = tempfile.mkdtemp()`."""
         is_path = type(value) is str and value.startswith("/")
         return is_path and not _TEMPORARY.isdisjoint(self._calls_behind(owner, attribute))
 
     def lead_s(self, path: str, clock: str, value: Any) -> float:
-        """Return how far in the future the reading at `path` lay when it was first seen.
+        """Return how far in the future a reading lay when it was first seen. `path` identifies its attribute.
 
         For `time.time() + 600`, that stays about 600 in all later saves, so a resume gets the whole ten minutes again.
         For a start time it is 0, so a resume starts counting anew.
@@ -96,6 +97,7 @@ class Clocks:
     def _may_read(self, clock: str, owner: type, attribute: str) -> bool:
         """Whether the code of the class `owner` suggests that the attribute holds a reading of `clock`."""
         calls = self._calls_behind(owner, attribute)
+        # Few numbers are as large as a Unix time, so a name such as `start_time` is evidence enough.
         if clock.startswith("time"):
             return any(map(_CLOCK_WORD.search, (attribute, *calls)))
         # A monotonic clock starts at boot, so almost any number fits it. Only a call of such a clock is evidence.

@@ -57,6 +57,7 @@ def _methods(kind: type, attribute: str) -> dict[str, list[ast.AST]]:
     methods: dict[str, list[ast.AST]] = {}
     for base in reversed(kind.__mro__):
         for name, member in vars(base).items():
+            # `__init__` is left out, because it runs before the first step and so carries nothing between steps.
             codes = [code for code in code_of(member) if name != "__init__"]
             if codes and base in usage_of(kind).user_classes:
                 # `codes` also has the functions nested in the method, which its source includes already.

@@ -60,6 +60,7 @@ def check_frozen(
         return
 
     mismatch = "differ from the saved ones"
+    # Each checksum covers one shard, so with another world size even equal weights may not match.
     if saved.manifest.world_size != consensus.world_size:
         mismatch += f", or are not sharded as by the {saved.manifest.world_size} ranks that saved"
     text = f"the frozen weights that the script has built {mismatch} ({names})"
@@ -76,7 +77,10 @@ def check_frozen(
 
 
 def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Callable[[str], None]) -> Progress:
-    """Call once all ranks have loaded. Warns if a new world size replaces per-rank values by rank 0's."""
+    """Call once all ranks have loaded. Warns if a new world size replaces per-rank values by rank 0's.
+
+    For example, 4 ranks have each saved their own running loss, and 8 ranks resume: all 8 get that of rank 0.
+    """
     for warning in train_state.resume(source):
         warn(warning)
     if not source.same_world and (per_rank_names := _per_rank_names(source.manifest)):

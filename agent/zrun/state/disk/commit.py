@@ -92,6 +92,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
     final = directory / folder_name(manifest.step)
     reached("manifest")
     write_bytes(unfinished / MANIFEST, manifest.to_json().encode(), mode=FILE_MODE)
+    # A folder without a manifest is no checkpoint. It may hold someone's files, so it is kept under another name.
     if reads.exists(final) and not reads.exists(final / MANIFEST):
         warn(f"{final.name} has no manifest; moved to {set_aside(directory, final)}")
 
@@ -146,14 +147,14 @@ def recover_replaced(directory: StoragePath) -> None:
 
 def delete_leftovers(directory: StoragePath, attempt: int, warn: Callable[[str], None] = lambda _: None) -> list[str]:
     """Delete the trash and the unfinished saves of earlier attempts. Return their names. Raises OSError."""
-    swept: list[str] = []
+    deleted_names: list[str] = []
     for entry, _, writer_attempt in list_unfinished(directory):
         if writer_attempt < attempt and discard(directory, entry, warn):
-            swept.append(entry.name)
+            deleted_names.append(entry.name)
     pruning.empty_trash(directory)
     if isinstance(directory, ObjectPath) and (aborted := object_commit.abort_uploads(directory, attempt)):
-        swept.append(f"{aborted} unfinished uploads")
-    return swept
+        deleted_names.append(f"{aborted} unfinished uploads")
+    return deleted_names
 
 
 def prune(
@@ -165,10 +166,11 @@ def prune(
 ) -> list[int]:
     """Apply the retention policy, oldest first, and return the deleted steps. Raises OSError.
 
-    Step `resumed_from` is retained even if the claim file that protects it has been removed.
+    It keeps the `last` newest checkpoints, and the multiples of step `every`. Step `resumed_from` is kept too, even if
+    the attempt's claim file, which normally protects it, has been removed.
     """
     reached("prune")
-    # Each fate says whether one checkpoint, `checkpoint_info`, is kept, and why.
+    # Each fate says whether one checkpoint is kept, and why.
     fates = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
     for fate in fates:
         if fate.has_added_files:

@@ -46,30 +46,30 @@ def list_on_all_ranks(
     Those in the job's own `directory` precede those in `start_from`. `committed` is a step that the job is known to
     have saved in `directory`, if any.
     """
-    answer = None
+    survey = None
     problem = None
     if consensus.rank == 0:
         try:
-            answer = reads.retry(
+            survey = reads.retry(
                 partial(_survey, job, directory, start_from, committed, ignore_other_jobs=ignore_other_jobs)
             )
         except StoreError as error:
             problem = f"{error} ({error.hint})" if error.hint else str(error)
         except OSError as error:
             problem = f"cannot list {error.filename or directory}: {error.strerror or error}"
-    shared, problem = consensus.broadcast_from_rank_zero([answer, problem])
+    survey_fields, problem = consensus.broadcast_from_rank_zero([survey, problem])
     if problem is not None:
         raise UnreadableError(problem)
 
     # The broadcast goes through JSON, so the _Survey and its candidates arrive as plain lists.
-    listed, started_fresh, missing = shared
+    listed, started_fresh, missing = survey_fields
     if missing:
         raise CheckpointError(f"{missing} ({_MISSING_HINT})")
     candidates = [CheckpointFolder(*fields) for fields in listed]
-    foreign = sorted({candidate.job for candidate in candidates if candidate.job is not None} - {job})
-    if foreign and not ignore_other_jobs:
+    other_jobs = sorted({candidate.job for candidate in candidates if candidate.job is not None} - {job})
+    if other_jobs and not ignore_other_jobs:
         raise CheckpointError(
-            f"{directory} holds checkpoints of another run, {', '.join(foreign)}",
+            f"{directory} holds checkpoints of another run, {', '.join(other_jobs)}",
             hint=FRESH_HINT,
             code=ErrorCode.CHECKPOINT_UNUSABLE,
         )
@@ -96,6 +96,7 @@ def describe_missing(directory: StoragePath, committed: int | None, job: str) ->
     """
     if committed is None or scan(directory, tensors=False):
         return ""
+    # Each attempt leaves a claim with its job's id in the directory. Any claim shows that the storage is mounted.
     owners = read_owners(directory)
     if any(owner not in {job, None} for owner in owners.values()):
         return ""  # another run has taken the directory over, which is reported when this attempt claims it

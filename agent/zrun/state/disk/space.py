@@ -47,7 +47,7 @@ class Retention:
 
     @property
     def peak_checkpoint_count(self) -> int:
-        """The peak number of checkpoints. The oldest is deleted only after a new one is committed."""
+        """One more than are kept, because the oldest is deleted only after a new one is committed."""
         periodic_checkpoints = self.total_steps // self.keep_every if self.keep_every and self.total_steps else 0
         # The last ones, the one being written, and the periodic ones beyond that: 3 + 1 + 7 for 3 last and 10 periodic.
         return max(1, self.keep_last) + 1 + max(0, periodic_checkpoints - max(1, self.keep_last))
@@ -94,8 +94,9 @@ def describe_shortage(room: Room, directory: StoragePath, retention: Retention) 
         return f"{refused}: {refused.hint}"
     existing = f" plus {held} bytes of existing checkpoints" if held else ""
     return (
-        f"checkpoint.keep will not fit: about {needed * retention.peak_checkpoint_count} bytes needed for {retention.peak_checkpoint_count} "
-        f"checkpoints of {needed} bytes in {directory}, {free} bytes free{existing}; lower it, or free up space"
+        f"checkpoint.keep will not fit: about {needed * retention.peak_checkpoint_count} bytes needed "
+        f"for {retention.peak_checkpoint_count} checkpoints of {needed} bytes in {directory}, "
+        f"{free} bytes free{existing}; lower it, or free up space"
     )
 
 
@@ -128,15 +129,15 @@ def estimate(train_state: TrainState) -> int:
     bytes_by_tensor: dict[int, int] = {}
     for model in train_state.module_indexes().values():
         for tensor in (*model.parameters.values(), *model.buffers.values()):
-            if not torch.nn.parameter.is_lazy(tensor):
-                shape, dtype = model.describe(tensor)  # an engine leaves the parameter itself empty, or a part
+            if not torch.nn.parameter.is_lazy(tensor):  # a lazy one has no shape yet, which makes the estimate too low
+                shape, dtype = model.describe(tensor)  # under DeepSpeed, the tensor itself may be empty or a shard
                 bytes_by_tensor[id(tensor)] = math.prod(shape) * dtype.itemsize
 
     engines = train_state.engines
-    optimizers = sum(
+    optimizer_bytes = sum(
         _estimate_optimizer(optimizer, engines.partitions(optimizer)) for optimizer in train_state.optimizers.values()
     )
-    return sum(bytes_by_tensor.values()) + engines.master_bytes() + optimizers
+    return sum(bytes_by_tensor.values()) + engines.master_bytes() + optimizer_bytes
 
 
 def _estimate_optimizer(optimizer: Optimizer, partitions: Sequence[Sequence[Partition | torch.Tensor]] | None) -> int:
@@ -152,6 +153,7 @@ def _estimate_optimizer(optimizer: Optimizer, partitions: Sequence[Sequence[Part
                 total += _trained_bytes(parameter) * _count_state_tensors(get_class_name(optimizer), group)
                 continue
             state = optimizer.state.get(parameter)
+            # The state is normally a dict, which is empty before the first step. It may also be a bare tensor.
             if isinstance(state, torch.Tensor) or state:
                 total += sum(
                     _bytes(value) for value in _tensors(state.values() if isinstance(state, dict) else [state])

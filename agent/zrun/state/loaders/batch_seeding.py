@@ -36,6 +36,7 @@ class BatchSeeder:
         self.seed: int | None = None
         self.epoch = 0
         self._skip = 0
+        """The argument of `skipping` while that is active."""
         self.skip_request_count = 0
         """Increases whenever an iterator is told to skip, so that a caller can see whether `skipping` had an effect."""
         self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -61,6 +62,7 @@ class BatchSeeder:
     def begin_pass(self, original: Callable[..., None], iterator: Any, /, *args: Any, **kwargs: Any) -> None:
         """Wrap `__init__`, and `_reset` for persistent workers: note the batches to skip before any is prefetched."""
         original(iterator, *args, **kwargs)
+        # Only a map-style dataset has indices that can be dropped. A stream's batches have to be read.
         if self._skip and iterator._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
             self._to_skip[iterator] = self._skip
             self.skip_request_count += 1
@@ -80,11 +82,13 @@ class BatchSeeder:
 
         if in_process:
             seed_sample(seed)
-        elif isinstance(index, list) and not is_stream:  # a stream's workers continue from their own seeds
+        elif isinstance(index, list) and not is_stream:
             worker_pools.note_seeded(iterator)
             # The list is copied, because it is pickled later and a sampler may reuse it. `own=False` seeds only the
             # worker's global generators, and not those that the dataset holds.
             return SeededRequest(list(index), seed, own=False)
+        # Workers get no seed for a stream, or for a single index as with `batch_size=None`. Their generators then go on
+        # from the previous batch.
         return index
 
 

@@ -57,9 +57,11 @@ def rereading() -> Iterator[None]:
 
 
 class RereadTimer:
-    """Estimates how long reading a pass again would take: as long as the rank's reads, or its busiest worker's.
+    """Estimates how long a resume would take to read the batches of this pass over a loader again.
 
-    `earlier_s` is that time for the batches before the mark at which the pass has started.
+    That is the time that the rank has waited for them, or that its busiest worker has worked, whichever is longer.
+    `followed` has the workers' reports of that time. If a resume has made the pass start at batch 500, `earlier_s` is
+    the time that the batches before it had taken.
     """
 
     def __init__(self, earlier_s: float, workers: int, followed: Followed | None) -> None:

@@ -63,7 +63,7 @@ class SnapshotOverlap:
         return Overlap(self._stream, lambda name: name in parameters or name.startswith(prefixes))
 
     def _open(self, device: torch.device) -> None:
-        """Create the side stream, and hook the optimizers so that each update first waits for it (`order_after_copy`)."""
+        """Create the side stream, and hook the optimizers so that each update first waits for the copy."""
         if (patches := acquire(_FEATURE)) is None:
             return  # this hook is switched off
 

@@ -50,7 +50,7 @@ def write(
     """Write a new file durably and return its layout and digests.
 
     Tensors that are not contiguous or not on the CPU are copied, one at a time. `known` has the digests that need not
-    be computed again. `index` turns the layout into JSON, which becomes the last tensor.
+    be computed again. `index` turns the tensors' spans into JSON, a table of contents that is stored as a last tensor.
 
     Raises OSError, including FileExistsError if a local file exists.
     """
@@ -116,7 +116,7 @@ def _entry(name: str, tensor: torch.Tensor) -> Entry:
 
 
 def read_header(path: Path) -> Header:
-    """Raises CheckpointError if the file is truncated or malformed."""
+    """Return the header. Raises CheckpointError unless it is valid, and its tensors fill the file without gaps."""
     header = parse_header(path)
     offset = header.data.start
     for name, entry in sorted(header.tensors.items(), key=lambda pair: (pair[1].start, pair[1].end)):

@@ -23,6 +23,7 @@ def describe_chain(errors: list[BaseException], exit_code: int) -> dict[str, Any
     root = errors[0]
     trace = "".join(traceback.format_exception(errors[-1]))
 
+    # torch raises a loader worker's error again in the rank, perhaps as another type. Name the original.
     if worker_failure := remote.reraised_failure(root):
         name = worker_failure.exception
         message = worker_failure.message
@@ -30,8 +31,8 @@ def describe_chain(errors: list[BaseException], exit_code: int) -> dict[str, Any
         name = type_name(root)
         message = message_of(root)
     if isinstance(root, SystemExit) and isinstance(root.code, int):
-        message = ""
-    # For a checkpoint that cannot be restored, the job's verdict gives the hint instead.
+        message = ""  # for `sys.exit(3)`, it would only repeat the exit code
+    # Append zrun's hint, except for a checkpoint that cannot be restored: there the job's verdict gives it.
     if isinstance(root, ZrunError) and root.hint and root.code not in NOT_RESTORABLE:
         message = f"{message} ({root.hint})"
 
@@ -73,7 +74,7 @@ def describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, A
     }
     # These fields describe what the rank was doing, and not the worker. They are reset to None.
     unrelated = ["outage", "step_data", "data", "epoch"]
-    if not findings.keeps_batch:
+    if not findings.keeps_batch:  # the worker may have been reading ahead, in another batch than the rank's
         unrelated.append("batch")
     return {**fields, **dict.fromkeys(unrelated), "in_worker": True}
 

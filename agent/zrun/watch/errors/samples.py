@@ -3,8 +3,8 @@
 Each fact is a *mark*, an attribute of the exception. Its type and message stay as they are.
 
 The hooks on torch's loader mark a sample that raises. If a whole batch fails, finding the sample takes a search, which
-is slow and may change the script's objects. So `defer_until_fatal` leaves that search on the exception, and `run_deferred_tasks` runs
-it once the exception is known to end the script.
+is slow and may change the script's objects. So `defer_until_fatal` leaves that search on the exception as a *task*, and
+`run_deferred_tasks` runs it once the exception is known to end the script.
 """
 
 import threading
@@ -23,7 +23,7 @@ UNHOOKED_MARK: Final = "_zrun_from_unhooked_worker"
 
 _MAX_SAMPLE_CHARACTERS: Final = 100
 _investigating: Final = threading.RLock()
-"""The watcher thread may be investigating when the main thread comes to its final report."""
+"""The watcher thread may be running the tasks when the main thread comes to its final report."""
 
 replaced: Final[set[str]] = set()
 """The indices of known bad samples that this process has taken out of its batches."""
@@ -31,6 +31,7 @@ replaced: Final[set[str]] = set()
 
 def mark(error: BaseException, index: Any) -> None:
     """Name `index` as the sample that has raised."""
+    # An index such as `tensor(7)` becomes "7". Any other, such as a string key, is shown as it prints.
     numbers = [] if is_batch(index) else as_numbers(index)
     vars(error)[SAMPLE_MARK] = str(numbers[0] if numbers else index)[:_MAX_SAMPLE_CHARACTERS]
 
@@ -63,7 +64,7 @@ def is_from_dataset(error: BaseException) -> bool:
 
 
 def is_from_unhooked_worker(error: BaseException) -> bool:
-    """Return whether a worker raised it that was not forked, and so could not name the sample."""
+    """Return whether a spawned worker raised it. Unlike a forked one, that has no hooks to name the sample."""
     return bool(vars(error).get(UNHOOKED_MARK))
 
 
@@ -74,7 +75,7 @@ def attach_read(error: BaseException, read: FailedRead) -> None:
 
 class _Postponed(list[Callable[[BaseException], None]]):
     def __reduce__(self) -> Any:
-        return list, ()  # a script may pickle the exception
+        return list, ()  # a script may pickle the exception, so the tasks are pickled as an empty list
 
 
 def defer_until_fatal(error: BaseException, task: Callable[[BaseException], None]) -> None:
@@ -90,7 +91,7 @@ def has_postponed(errors: list[BaseException]) -> bool:
 
 
 def run_deferred_tasks(errors: list[BaseException]) -> None:
-    """Run the postponed tasks of a fatal chain. The global generators are kept, since a `finally` may save them."""
+    """Run the tasks of a fatal chain of errors. The random state is preserved, since a `finally` may save it."""
     from zrun.watch.objects.global_states import preserve_states
 
     with _investigating:

@@ -80,20 +80,21 @@ def from_mesh(mesh: Any) -> DataParallel:
             raise UsageError(f"cannot tell whether {which} is data parallel", _HINT)
     # A data-parallel dimension of size 1 counts here too, although `axes` leaves it out.
     has_data_dimension = any(_DATA.fullmatch(name.lower()) for name in mesh.mesh_dim_names or ())
+    # A slice such as `mesh["tp"]` does not say which replica this rank belongs to.
     if mesh.size() < dist.get_world_size() and not has_data_dimension:
         raise UsageError("the mesh covers only some ranks and has no data-parallel dimension", _HINT)
     return _position([axis for name, axis in axes if _DATA.fullmatch(name)])
 
 
 def infer(models: Iterable[Any], *, compare_models: bool) -> DataParallel:
-    """Derive the layout from the models' wrappers, their DTensors and the script's pipeline stages.
+    """Derive the data-parallel rank from the models' wrappers, their DTensors and the script's pipeline stages.
 
     Args:
         models: The models that are trained.
         compare_models: Check that models without any sign of parallelism are alike on all ranks. Collective.
 
     Raises:
-        UsageError: If the layout is ambiguous.
+        UsageError: If they leave it ambiguous.
 
     """
     models = list(models)
@@ -175,6 +176,7 @@ def _position(axes: Sequence[Axis]) -> DataParallel:
     """Return this rank's place in the grid that the data-parallel `axes` span."""
     if _size(axes) == dist.get_world_size():
         return DataParallel(dist.get_rank(), dist.get_world_size())
+    # Count in row-major order: places 1 and 2 on axes of sizes 2 and 4 give 1 * 4 + 2 = 6.
     index = 0
     for axis in axes:
         index = index * len(axis) + axis.index(dist.get_rank())

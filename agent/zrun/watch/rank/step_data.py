@@ -15,7 +15,7 @@ _MAX_LISTED: Final = 64
 _MAX_REPORTED: Final = 1024
 """A batch with more samples is reported without its indices."""
 _COMPARED_BATCHES: Final = 16
-"""A batch is short if the latest batches of its epoch, up to this many, all have one larger size."""
+"""How many batches `_usual_size` looks at."""
 
 
 class StepData:
@@ -27,7 +27,7 @@ class StepData:
 
     def __init__(self, rank: RankContext) -> None:
         self.data_parallel_rank: int | None = None
-        """The data-parallel rank, which a Session sets. It tells this rank's share of a batch from the others'."""
+        """Set by a Session. It tells this rank's share of a batch from the others'."""
         self.is_reading = False
         """A read is under way or has failed, so an error is not about the micro-batches so far."""
         self._rank = rank
@@ -114,7 +114,10 @@ class StepData:
         return [index for samples, _ in self._micro_batches for index in json.loads(samples or "[]")]
 
     def _usual_size(self) -> int | None:
-        """Return the size of the preceding batches, if they all have one size and the newest is smaller."""
+        """Return the size of the preceding batches, if they all have one size and the newest is smaller.
+
+        Sizes of 32, 32, 32, 7 give 32. Such a short last batch may explain an error about shapes.
+        """
         sizes = [len(json.loads(samples or "[]")) for samples in tuple(self._recent)]
         if len(set(sizes[:-1])) == 1 and sizes[-1] < sizes[0]:
             return sizes[0]

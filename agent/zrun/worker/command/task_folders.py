@@ -3,7 +3,7 @@
 When srun's tasks join into one job, each runs its script a second time (tasks.py). A script that demands a new output
 folder would then fail, because its first start has created that folder.
 
-So the first start records what it creates, and `write_new_paths` writes the list to a file, which ZRUN_TASK_FOLDERS names.
+So the first start records what it creates, and `write_new_paths` lists that in a file, which ZRUN_TASK_FOLDERS names.
 Until the second start reaches its process group, restart/script_saves/earlier_output treats those paths like the output
 of an earlier attempt.
 """

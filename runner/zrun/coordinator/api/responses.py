@@ -39,7 +39,7 @@ class JobList(TypedDict):
 
 
 class StatusResponse(JobStatus):
-    secrets_missing: list[str]
+    secrets_missing: list[str]  # the names of the secrets that the job is waiting for
 
 
 class JobAccepted(TypedDict):
@@ -150,13 +150,13 @@ class BatchContents(TypedDict):
     skipped: bool
     step: int | None
     samples: list[Any]
-    samples_are: str
-    known_end: bool
+    samples_are: str  # such as "indices of the dataset"
+    known_end: bool  # False in a stream's unfinished epoch, which may end before these samples
     data: dict[str, Any]
     attempt: NotRequired[int]
     ranks: NotRequired[list[dict[str, Any]]]
     earlier: NotRequired[list[dict[str, Any]]]
-    uses: NotRequired[list[dict[str, int]]]
+    uses: NotRequired[list[dict[str, int]]]  # each attempt and step that has used the batch
 
 
 class LogLines(TypedDict):
@@ -213,8 +213,8 @@ class NodeFields(TypedDict):
 
 
 class NodeHealth(NodeFields):
-    closed: str
-    heard_s: float | None
+    closed: str  # why no attempt may start on the node, or ""
+    heard_s: float | None  # the time since its last report
     load1: float
     memory_free_bytes: int
     standbys: list[int]
@@ -295,4 +295,4 @@ class NodeCheckResult(TypedDict):
 
 class NodeDiagnostics(TypedDict):
     nodes: dict[str, dict[str, Any]]
-    silent: list[str]
+    silent: list[str]  # the nodes that were asked and have not answered

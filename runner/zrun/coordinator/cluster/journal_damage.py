@@ -1,7 +1,7 @@
 """Confines a damaged journal row to the jobs whose state depends on it.
 
 Replaying a job past a lost event would invent decisions that were never made, so the job is forgotten instead. If it
-still runs, it is saved and stopped like any orphan. The row stays in the journal.
+still runs, it is saved and stopped like any job that the coordinator does not know. The row stays in the journal.
 """
 
 import shlex
@@ -20,12 +20,13 @@ _NODE_EVENTS: Final = (b"JoinAllowed", b"NodeJoined", b"NodeStruck", b"NodeClear
 
 def replay_isolating_damage(cluster: Cluster, journal: Journal) -> None:
     """Replay the journal into the cluster. Raises JournalError if it is unreadable as a whole."""
-    isolated: list[tuple[JobRecord, int]] = []  # each job with `n`, the number of its damaged event
+    isolated: list[tuple[JobRecord, int]] = []  # each job with the number of its damaged event
 
     def isolate(row: DamagedRow) -> None:
         cluster.log.error("damaged journal event", because=row.n, job=row.job, why=row.problem)
+        # An event of the whole cluster may have used up a join token. Revoke all, so that none can be used twice.
         if row.job is None:
-            cluster.node_registry.invitations.clear()  # the event may have used up a join token
+            cluster.node_registry.invitations.clear()
         for job in _affected_jobs(cluster, row):
             cluster.unfinished_jobs.pop(job.id, None)
             cluster.forget(job.id)
@@ -36,12 +37,12 @@ def replay_isolating_damage(cluster: Cluster, journal: Journal) -> None:
             cluster.replay(entry)
         except Exception as error:  # it decodes, but its content is invalid
             if entry.job is None:
-                raise
+                raise  # the cluster's own state may be half updated, which forgetting a job would not repair
             isolate(DamagedRow(entry.n, entry.job, f"{type(error).__name__}: {error}"))
 
-    for job, n in isolated:
+    for job, event_number in isolated:
         if job.id not in cluster.jobs:  # otherwise it was submitted again
-            _report(cluster, job, n)
+            _report(cluster, job, event_number)
 
 
 def _affected_jobs(cluster: Cluster, row: DamagedRow) -> list[JobRecord]:
@@ -50,12 +51,12 @@ def _affected_jobs(cluster: Cluster, row: DamagedRow) -> list[JobRecord]:
         return [cluster.jobs[row.job]] if row.job in cluster.jobs else []
     if any(tag in row.data for tag in _NODE_EVENTS):
         return []
-    # Other events without a job go to all jobs. A job whose saved state is newer does not need the event.
+    # Other events without a job go to all jobs. One needs the event only if it was restored from a state before it.
     return [job for job in cluster.unfinished_jobs.values() if job.restored_event_number < row.n]
 
 
 def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
-    """Record the failure in the run directory, unless the job had finished."""
+    """Record the failure in the run directory, unless that is deleted or the job had finished."""
     checkpoint_dir = parse_location(job.spec.checkpoint.dir or "checkpoints", job.folder.root)
     reason = (
         f"event {n} of the coordinator's journal is damaged, so the job is saved and stopped; "

@@ -25,7 +25,8 @@ _redactor = lru_cache(4)(Redactor)
 
 def is_for_viewer(scope: Scope) -> bool:
     headers = Headers(scope=scope)
-    # `scope[GRANT]` says what the request's credential permits. A cookie shows that the client is a browser.
+    # `scope` is ASGI's description of the request. Its GRANT has a `scope` in another sense: what the token permits.
+    # A cookie shows that the client is a browser.
     return GRANT in scope and (scope[GRANT].scope == "viewer" or FOR_VIEWER in headers or "cookie" in headers)
 
 
@@ -51,6 +52,7 @@ def hide_secrets(app: ASGIApp, secrets: Callable[[], frozenset[str]]) -> ASGIApp
 
 
 def _hide(string: re.Match[str], redactor: Redactor) -> str:
+    # Clients depend on keys, ids and states, so those stay even if a secret happens to be a word such as "running".
     if string["identifies"] or string["key"]:
         return string[0]
     return json.dumps(redactor.text(json.loads(string[0])))

@@ -1,4 +1,7 @@
-"""Classifies the error messages of accelerator runtimes and NCCL, which offer no structured form."""
+"""Classifies the error messages of accelerator runtimes and NCCL, which offer no structured form.
+
+*nccl2* is torch's newer NCCL backend, whose messages differ from those of the older one.
+"""
 
 import re
 from collections.abc import Sequence
@@ -11,7 +14,7 @@ _PATTERNS: Final = {
     ErrorCode.DEVICE_HARDWARE: r"uncorrectable (?:ECC|NVLink) error|GPU is lost|fallen off the bus",
     ErrorCode.DEVICE_PEER_ACCESS: r"invalid access of peer GPU memory",
     ErrorCode.LOCKED_MEMORY: r"\bibv_(?:reg_\w+|create_[cq][qp]) failed.{0,40}cannot allocate memory",
-    # A timeout or a refused connection may be the peer's fault.
+    # A failed InfiniBand call counts, unless a connection has timed out or was refused: that may be the peer's fault.
     ErrorCode.NETWORK_ADAPTER: r"\bibv_\w+ failed(?!.{0,40}connection)|no socket interface found",
     ErrorCode.DEVICE_OOM: rf"{_RUNTIME}\b.{{0,24}}out of memory|\b(?:CU|HIP)[A-Z]+_(?:STATUS_)?ALLOC_FAILED",
     ErrorCode.DEVICE_ERROR: (

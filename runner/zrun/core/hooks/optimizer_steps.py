@@ -16,8 +16,6 @@ This has three consequences in compiled code:
 - Listeners run at the end of the graph, even those for the start of a step. See `may_notify_after_update`.
 - Of several steps in one graph, they see the last.
 - A listener's exception, which a finalizer cannot raise, waits in `_errors` for the next hook.
-
-`dynamo.never_compile_frame` keeps Dynamo from compiling a function by itself, and `dynamo.hide_from_compiler` turns Dynamo off inside it.
 """
 
 from collections.abc import Callable

@@ -26,8 +26,9 @@ class GroupPosition:
 
     `sequence` counts from 1, and `bytes` is the size of the first tensor argument. There are two variants:
 
-    - On the host (`positions_in`), it is the newest collective that the rank has called. The rank is `inside` it until
-      it, or any later collective, has finished. Only this variant uses `is_caller_blocked`, `oldest_unfinished` and `previous`.
+    - On the host (`positions_in`), it is the newest collective that the rank has called. The rank is *inside* it until
+      it, or any later collective, has finished. Only this variant uses `is_caller_blocked`, `oldest_unfinished` and
+      `previous`.
     - On a device (`position_on_device`), it is the newest collective that the GPU has reached. Only this variant uses
       `same_op_from_sequence` and `earlier_bytes`.
     """
@@ -38,13 +39,13 @@ class GroupPosition:
     bytes: int
     is_inside_collective: bool
     is_caller_blocked: bool = False
-    """The caller is known to be blocked in the collective."""
+    """False if that is unknown, or if the call has returned early, as with `async_op=True`."""
     on_device: bool = False
     """This is the newest collective that the device has reached; the host may have enqueued later ones."""
     same_op_from_sequence: int = 0
     """On a device: all of the group's collectives from this sequence number on had the same `op`."""
     oldest_unfinished: "GroupPosition | None" = None
-    """The group's oldest unfinished collective. None if there is none, or if it would just repeat this position."""
+    """None if the group has no unfinished collective, or if that would just repeat this position."""
     earlier_bytes: tuple[int, ...] = ()
     """On a device: the sizes of the collectives just before this one, newest first. They may still be running."""
     previous: "GroupPosition | None" = None
@@ -70,10 +71,10 @@ class GroupPosition:
 
         `inside` is 0 outside the collective, 1 inside it, and 2 if the caller is also blocked. The tails are:
 
-            on the host                        nothing
-            on the host, with `oldest_unfinished`         the five numbers of `oldest_unfinished`
-            on a device                        op_since
-            on a device, with earlier sizes    op_since, _SIZES_FOLLOW, *earlier_bytes
+            on the host                              nothing
+            on the host, with `oldest_unfinished`    the five numbers of that position
+            on a device                              same_op_from_sequence
+            on a device, with `earlier_bytes`        same_op_from_sequence, _SIZES_FOLLOW, *earlier_bytes
         """
         inside = 2 if self.is_inside_collective and self.is_caller_blocked else int(self.is_inside_collective)
         numbers = [self.group, self.sequence, OPS.index(self.op), self.bytes, inside]
@@ -124,26 +125,26 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
         12         A       8                no
         13         B       5                yes
 
-    Its position in A is #8, with #7 as `oldest_unfinished`. It is not `inside` #8, because it has got through a later collective.
+    Its position in A is #8, with #7 as `oldest_unfinished`. It is not inside #8, because a later collective has ended.
     """
     positions = {group: GroupPosition(group, 0, "none", 0, is_inside_collective=False) for group in sorted(groups)}
     # `left_at` is 0 until a collective has finished.
     newest_finished = max((record.sequence for record in records if record.left_at), default=0)
 
     # By group, among the records so far: the first unfinished collective, and the latest, finished or not.
-    oldest: dict[int, GroupPosition] = {}
+    oldest_unfinished: dict[int, GroupPosition] = {}
     previous: dict[int, GroupPosition] = {}
     for record in records:
-        inside = record.sequence > newest_finished
-        blocking = inside and record.blocking
-        position = GroupPosition(record.group, record.group_sequence, record.op, record.bytes, inside, blocking)
+        is_inside = record.sequence > newest_finished
+        is_blocked = is_inside and record.blocking
+        position = GroupPosition(record.group, record.group_sequence, record.op, record.bytes, is_inside, is_blocked)
 
         if not record.left_at and record.op not in POINT_TO_POINT:
-            # `inside` marks it as unfinished here, even if the rank has got through a later collective.
-            oldest.setdefault(record.group, replace(position, is_inside_collective=True))
-        # The two are equal if the rank is inside the group's only unfinished collective. Then `oldest_unfinished` adds nothing.
-        if record.group in oldest and oldest[record.group] != position:
-            position = replace(position, oldest_unfinished=oldest[record.group])
+            # In `oldest_unfinished`, the flag means unfinished, even if the rank has got through a later collective.
+            oldest_unfinished.setdefault(record.group, replace(position, is_inside_collective=True))
+        # Attach it unless it is this very position, as when the rank is inside the group's only unfinished collective.
+        if record.group in oldest_unfinished and oldest_unfinished[record.group] != position:
+            position = replace(position, oldest_unfinished=oldest_unfinished[record.group])
 
         positions.pop(record.group, None)  # so that the newest comes last
         positions[record.group] = replace(position, previous=previous.get(record.group))

@@ -1,10 +1,10 @@
-"""Reduces an incident to what its advice and its description depend on: the cause, the phase and the signs.
+"""Reduces an incident to what its advice depends on: the cause, the phase, and *signs*, which are yes-or-no facts.
 
 The right advice depends on more than the error: running out of memory has one remedy in a save, and another after a
 leak. `gather_evidence` collects these facts as `Evidence`, and table.py looks up the advice that matches them.
 
-For a ValueError that ends two attempts, the evidence is `Cause.ERROR`, `When.STEP`, `Sign.REPEATS`, and the words
-`{"at": " at train.py:52", ...}`. The table makes that "fix the error at train.py:52".
+For a ValueError that ends two attempts, the evidence is `Cause.ERROR`, `When.STEP`, `Sign.REPEATS`, and the template
+values `{"at": " at train.py:52", ...}`. The table makes that "fix the error at train.py:52".
 """
 
 from typing import Final
@@ -110,6 +110,7 @@ def _find_exhausted(failure: Failure) -> Cause | None:
 
 def _find_phase(job: Job, incident: Incident, failure: Failure | None) -> When:
     attempt = job.find_attempt(incident.attempt)
+    # If zrun could not see the script's steps, the rank's phase says "setup" even while it trains.
     if failure is None or (attempt is not None and not attempt.were_steps_observable):
         return When.UNKNOWN
     when = _WHEN.get(failure.phase or "", When.UNKNOWN)
@@ -138,6 +139,7 @@ def find_library_call(incident: Incident) -> str | None:
     if failure is not None and (call := find_call(failure)):
         return call
 
+    # Fall back on what the hang detector has seen of its first suspect, unless the verdict blames another rank.
     if stall is None or not stall.ranks or not stall.where:
         return None
     first_suspect = stall.ranks[0]
@@ -175,6 +177,8 @@ def _add_paths(evidence: Evidence, verdict: Verdict) -> None:
 
 
 def _add_growth(evidence: Evidence, growth: Growth) -> None:
+    # All growth is a leak, except that of host memory between two steps and outside the loader's workers. That
+    # happens, for example, when one evaluation collects all its predictions.
     is_leak = growth.across_steps or growth.role is Role.LOADER or evidence.cause is not Cause.HOST_MEMORY
     evidence.signs.add(Sign.LEAK if is_leak else Sign.GREW_IN_PHASE)
     evidence.template_values["suspects"] = growth.advice()

@@ -65,13 +65,13 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
         return False  # a leak explains the failure
 
     if verdict.fault is FaultClass.HANG:
-        if stall is None:
+        if stall is None:  # the detector has not reported it, as when a collective's own timeout came first
             return has_mismatch
         return has_mismatch or stall.kind in KINDS_WITH_PATHS or (stall.kind == "deadlock" and stall.provable)
 
     if verdict.fault is not FaultClass.CRASH:
         return False
-    if failure is None:
+    if failure is None:  # no rank has a record of its own, so only the detector can have seen an early exit
         return stall is not None and stall.kind == "early-exit"
     if _has_exited(verdict):
         return True
@@ -89,9 +89,8 @@ def is_refused_by_ddp(failure: Failure) -> bool:
     """Whether DDP itself has raised, as it does in the step after one in which a rank left out an all-reduce."""
     is_plain_error = failure.exception == "RuntimeError" and failure.code == FailureKind.RAISED
     in_ddp = raising_file(failure.traceback).endswith("/torch/nn/parallel/distributed.py")
-    return (
-        is_plain_error and in_ddp and root_cause_weight(failure) is Weight.CAUSE
-    )  # the rank's own error, and not a lost peer
+    # A CAUSE is the rank's own error, and not its report of a lost peer.
+    return is_plain_error and in_ddp and root_cause_weight(failure) is Weight.CAUSE
 
 
 def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list[Failure]:
@@ -104,7 +103,7 @@ def find_unreported_exits(failures: Sequence[Failure], roll: RollCalled) -> list
     exits = [path for path in roll.paths if path.exited]
     if not symptoms or not exits:
         return []
-    # The exit explains the failures only if each of them reports a lost peer, and none is a timeout.
+    # An exit closes the rank's connections at once. It explains neither another rank's own error nor a timeout.
     if any(root_cause_weight(failure) is not Weight.ECHO or is_collective_timeout(failure) for failure in symptoms):
         return []
 

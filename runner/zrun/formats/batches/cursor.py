@@ -1,7 +1,8 @@
 """Maps the ordinal of a global batch to its epoch and its positions in that epoch.
 
 Ordinals count from 1 over the whole run. A batch never crosses an epoch boundary: the remainder forms a shorter batch,
-or is dropped with `drop_last`.
+or is dropped with `drop_last`. With 10 samples in batches of 4, ordinal 3 is `Span(epoch=0, start=8, size=2)`, and
+ordinal 4 is `Span(epoch=1, start=0, size=4)`.
 """
 
 from collections.abc import Sequence
@@ -67,10 +68,12 @@ class StreamCursor:
         """Return the positions of a batch. In the current epoch, the batch is assumed to be full."""
         if ordinal < 1:
             raise ValueError(f"ordinals count from 1, not {ordinal}")
-        before = 0
+        earlier_batches = 0
         for epoch, (batches, samples) in enumerate(self.finished_epoch_sizes):
-            if ordinal <= before + batches:
-                start = (ordinal - before - 1) * self.global_batch
+            if ordinal <= earlier_batches + batches:
+                start = (ordinal - earlier_batches - 1) * self.global_batch
                 return Span(epoch, start, max(0, min(self.global_batch, samples - start)))
-            before += batches
-        return Span(len(self.finished_epoch_sizes), (ordinal - before - 1) * self.global_batch, self.global_batch)
+            earlier_batches += batches
+        return Span(
+            len(self.finished_epoch_sizes), (ordinal - earlier_batches - 1) * self.global_batch, self.global_batch
+        )

@@ -40,7 +40,7 @@ class Filter:
     level: str | None = None
     """The minimum level."""
     earliest_timestamp: str = ""
-    """The earliest time to show, as RFC 3339 in UTC. A line's `ts` has the same form, so they compare as text."""
+    """RFC 3339 in UTC. A line's `ts` has the same form, so they compare as text. A line without one passes."""
     grep: Expression | None = None
     stream: str | None = None
     longest_match: int | None = None
@@ -68,7 +68,6 @@ class Filter:
         return self.ranks is None or rank in self.ranks
 
     def select_ranks(self, ranks: list[int]) -> list[int]:
-        """Return those of `ranks` whose logs are wanted."""
         return [rank for rank in ranks if self.wants_rank(rank)]
 
 
@@ -82,7 +81,7 @@ def last_lines(
 ) -> list[Line]:
     """Return the last `count` matching lines, ordered by attempt and then by time.
 
-    Lines that `follower` will return are omitted. At most `most` bytes are read from each file.
+    Lines that `follower` will return are omitted, so that none is shown twice. `most` limits the bytes read per file.
     """
     lines: list[Line] = []
     for attempt in reversed(attempts):
@@ -127,7 +126,7 @@ def first_error(
             has_any_error = bool(_from_earliest_error(map(log_of, cause_ranks), 1, Filter()))
             if not has_any_error:
                 lines = logs_files.tail(log_of(cause_ranks[0]), min(count, _LINES_BEFORE_EXIT), wanted.accepts_line)
-        if not lines:
+        if not lines:  # no root cause is known or has a matching line, so any rank's error will do
             lines = _from_earliest_error(map(log_of, ranks), count, wanted)
         if lines:
             return lines
@@ -152,7 +151,7 @@ def _timestamp(line: Line) -> str:
 class Follower:
     """Follows all logs of a run, including new ranks and attempts. An attempt's lines precede the next one's.
 
-    It keeps a FileFollower for each attempt and rank, and each call of `read_new_lines` adds those of the logs that have appeared.
+    It keeps a FileFollower for each attempt and rank. `read_new_lines` adds one for each log that has appeared.
     """
 
     def __init__(
@@ -177,8 +176,8 @@ class Follower:
 
     def begins_at(self, attempt: int, rank: int) -> int:
         """Return the offset from which this file is followed."""
-        follower = self._files.get(attempt, {}).get(rank)
-        return follower.end if follower is not None else 0
+        file = self._files.get(attempt, {}).get(rank)
+        return file.end if file is not None else 0
 
     def read_new_lines(self) -> list[Line]:
         """Return the new lines in time order."""
@@ -194,7 +193,7 @@ class Follower:
             # The files share the budget of one read.
             bytes_per_file = max(_SMALLEST_READ, _READ_AT_ONCE // max(1, len(files)))
             lines += merge_by_time(
-                [list(filter(self._wanted.accepts_line, follower.read(bytes_per_file))) for follower in files.values()]
+                [list(filter(self._wanted.accepts_line, file.read(bytes_per_file))) for file in files.values()]
             )
         return lines
 
@@ -202,7 +201,7 @@ class Follower:
     def cursor(self) -> str:
         """The read position as `ATTEMPT,RANK:POSITION,RANK:POSITION,...`, from which a new instance can resume."""
         newest = max(self._files, default=0)
-        parts = [f"{rank}:{follower.place.text()}" for rank, follower in self._files.get(newest, {}).items()]
+        parts = [f"{rank}:{file.place.text()}" for rank, file in self._files.get(newest, {}).items()]
         return f"{newest}," + ",".join(parts)
 
     def _resume(self, cursor: str) -> None:

@@ -27,10 +27,10 @@ from zrun.formats.script_saves.saves import Save
 def replay_saves(entries: Sequence[Entry]) -> list[Save]:
     """Return the saves that were made after a first step, oldest first."""
     world_sizes = {entry["attempt"]: entry.get("world_size") for entry in entries if entry["event"] == "stepped"}
-    state = _Replay(world_sizes)
+    replay = _Replay(world_sizes)
     for entry in entries:
-        state.apply(entry)
-    return sorted(state.saves.values(), key=lambda save: save.id)
+        replay.apply(entry)
+    return sorted(replay.saves.values(), key=lambda save: save.id)
 
 
 class _Replay:
@@ -61,7 +61,7 @@ class _Replay:
         match entry["event"]:
             case "written" | "made" if is_in_training:
                 self._add(entry, current)
-            case "written":
+            case "written":  # in the set-up, which makes no save but may damage one
                 self._overwrite_in_set_up(entry, current)
             case "removed":
                 self._remove(entry, current)
@@ -111,7 +111,8 @@ class _Replay:
         if owner is None:
             return
 
-        # If the script has resumed from the save without this file, then the save does not need it.
+        # Say that a restarted script loads model.pt, and then deletes the save's eval.pt unread. It has resumed without
+        # that file, so the save does not need it.
         loaded = self._loaded.get(current.attempt, {})
         is_unneeded = owner.id in loaded.values() and path not in loaded
         # A release by the owner itself does not damage it.
@@ -143,6 +144,6 @@ class _Replay:
             return
         if owner is by:
             owner.layout.discard(path)  # as if the save had never written it
-        elif path in owner.state_files:
+        elif path in owner.state_files:  # it held training state, unlike a log or a plot
             owner.lost_files.add(path)
         del owner.files[path]

@@ -64,14 +64,14 @@ def requeue_if_lost(job: slurm_job.SlurmJob, folder: RunFolder, *, was_signalled
     is_unfinished = facts.get("JobState") == "RUNNING" or (was_signalled and _was_killed_with_a_node(facts))
     is_same_allocation = facts.get("Restarts") == str(job.requeue_count)  # Slurm counts each requeue
     if not (is_unfinished and is_same_allocation):
-        return
+        return  # someone has cancelled or requeued it already, or Slurm has not answered
     if not facts.get("BatchHost") or not facts.get("NodeList"):
-        return
+        return  # a loss cannot be proven
 
     nodes = run("scontrol", "show", "hostnames", facts["NodeList"]).stdout.split()
     if not nodes or facts["BatchHost"] in nodes:
         return
-    # Without a signal, the requeue can wait for a later check. After one, the allocation ends, and no check follows.
+    # After a signal the allocation ends, so this is the last chance. Otherwise the requeue can wait for a later check.
     if was_signalled or not _must_wait(folder, nodes):
         run("scontrol", "requeue", job.name_in(facts))  # if another node was faster, Slurm refuses this
 

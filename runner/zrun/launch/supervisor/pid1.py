@@ -18,7 +18,7 @@ FORWARDED_SIGNALS: Final = frozenset(
     {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCONT}
 )
 _SI_KERNEL: Final = 128
-"""SI_KERNEL: terminal signals go to the whole foreground group, so the child has already received them."""
+"""The `si_code` of a signal that the kernel has sent, such as a terminal's Ctrl-C."""
 _POLL_S: Final = 0.5
 
 
@@ -34,6 +34,7 @@ def guard(work: Callable[[], int]) -> int:
         )
         return 1
 
+    # Block the signals before the fork, so that none is lost until `_run_init` waits for them.
     old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*FORWARDED_SIGNALS, signal.SIGCHLD})
     child = os.fork()
     if child:
@@ -44,6 +45,7 @@ def guard(work: Callable[[], int]) -> int:
 
 def parent_is_init() -> bool:
     """Whether our parent is zrun running as process 1, in which case detaching is impossible."""
+    # The fork in `guard` gives both processes one command line. An empty one means that it could not be read.
     return os.getppid() == 1 and read_proc(1, "cmdline") == read_proc(os.getpid(), "cmdline") != b""
 
 
@@ -59,14 +61,14 @@ def _run_init(child: int) -> int:
     from zrun.core.host.syscalls import send
     from zrun.launch.supervisor.process import reap_children  # imported lazily to keep startup fast
 
-    code: int | None = None
+    exit_code: int | None = None
     while True:
         for pid, status in reap_children():
             if pid == child:
-                code = status if status >= 0 else 128 - status
-        remaining = [child] if code is None else _programs()
-        if code is not None and not remaining:
-            return code
+                exit_code = status if status >= 0 else 128 - status
+        remaining = [child] if exit_code is None else _programs()
+        if exit_code is not None and not remaining:
+            return exit_code
 
         received = signal.sigtimedwait({*FORWARDED_SIGNALS, signal.SIGCHLD}, _POLL_S)
         if received is None or received.si_signo == signal.SIGCHLD:

@@ -37,8 +37,9 @@ def build_failure(
     exit_code, signal = _exit_status(worker, kind, report)
     related_exception = _describe_related_exception(worker, report)
 
-    # The failure's line is normally the report's. But the rank has moved on from an exception that it has caught, or
-    # that was another thread's. Then the line of its latest stack, `worker.where`, shows best where it stands.
+    # `where` is the script's line, normally from the report. The agent's last stack dump gives another, `worker.where`.
+    # That one is used if the report has none, or if the exception is only a related one: a rank that has caught an
+    # error in line 40 may be stuck in line 55 by now.
     uses_stack = bool(related_exception or not report.get("where"))
     where = report.get("where") or worker.where
     if uses_stack and worker.where:
@@ -88,14 +89,14 @@ def build_failure(
 
 def _exit_status(worker: WorkerRecord, kind: FailureKind, report: RankEvent) -> tuple[int | None, str | None]:
     """Return the exit code and the signal to show."""
-    # The status after zrun's own kill says nothing. A rank without a status gets the code that its error implies.
     exit_code = worker.exit_code
     signal = worker.signal
-    if ended_by_us(worker):
+    if ended_by_us(worker):  # the status after zrun's own kill says nothing about the failure
         exit_code = signal = None
-    if kind is FailureKind.EARLY:
+    if kind is FailureKind.EARLY:  # the rank's script has ended without an error while the others went on
         exit_code = 0  # even if the process had not exited yet
         signal = None
+    # A rank without a status gets the code with which its error would have ended it.
     if exit_code is None and signal is None and report:
         exit_code = report.get("exit_code") or (1 if report.get("exception") else None)
     return exit_code, signal
@@ -115,6 +116,7 @@ def _describe_related_exception(worker: WorkerRecord, report: RankEvent) -> str 
 
     if (thread_error := worker.if_current_step(worker.thread_error)) is not None:
         return _describe_exception(f"had lost its thread {thread_error.get('thread') or '(unnamed)'} to", thread_error)
+    # An outside signal, such as the OOM killer's, has ended the rank in an except clause.
     if killed_in_handler(worker) and (handled := worker.current_in_flight_error()) is not None:
         return _describe_exception("was still handling", handled)
     if (caught := worker.if_current_step(worker.caught_error)) is not None:
@@ -130,14 +132,14 @@ def _describe_exception(how: str, event: RankEvent) -> str:
 def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack: bool) -> Measurements:
     """Return the report's details for the diagnosis, and add those that the agent knows.
 
-    `uses_stack` means that the failure's line comes from the rank's latest stack, whose details then apply too.
+    `uses_stack_dump` means that the failure's line comes from the last stack dump, whose details then apply too.
     """
     measurements = report.get("measurements", Measurements()).copy()
     if uses_stack and worker.library_call:
         measurements["inside"] = worker.library_call
-    if uses_stack and worker.working:
+    if uses_stack and worker.working:  # it was computing or using files, and not waiting
         measurements["working"] = True
-    if worker.own_timeout is not None:
+    if worker.own_timeout is not None:  # as with `init_process_group(timeout=...)`
         measurements["timeout_s"], measurements["timeout_libraries"] = worker.own_timeout
     return measurements
 
@@ -154,9 +156,10 @@ def _correct_blamed_data(failure: Failure, worker: WorkerRecord, report: RankEve
     # If a leak has used up a resource, such as memory or open files, that takes the blame instead of the data.
     failure = blame_growth(failure, report.get("shortages") or worker.post_mortem.shortages)
 
-    # A GPU's error may stem from an earlier batch. But allocation is synchronous, so for out-of-memory it is this one.
+    # Keep the batch if it is a plausible cause. That includes a lack of GPU memory, because allocation is synchronous.
     if failure.batch_is_suspect or failure.code == ErrorCode.DEVICE_OOM:
         return failure
+    # Otherwise naming it would mislead, as after a leak, or after a GPU error that may stem from an earlier batch.
     return replace(failure, batch=None, data=None)
 
 

@@ -26,7 +26,11 @@ def install_hooks(name: str, install: Callable[[Patches], None], module: ModuleT
 
 
 def with_program(options: list[str], command: list[str]) -> Launch:
-    """Complete torchrun's options with the command that each rank would have been."""
+    """Complete torchrun's options with the command that the launcher would have run for each rank.
+
+    `python -u train.py` adds `train.py`, `python -u -m train` adds `--module train`, and `./train.sh` adds
+    `--no-python ./train.sh`.
+    """
     match command:
         case [python, "-u", "-m", *module]:
             return Launch([*options, "--module", *module], python)
@@ -45,8 +49,9 @@ def run_and_exit(launch: Launch, variables: dict[str, str] | None = None) -> Non
     if status is not None:
         stand_in.flush_streams()
         os._exit(status)
-    # Keep the hooks active if this launch will get a second chance. For example, a torchrun command line that zrun
-    # cannot read is offered again once torchrun has parsed it.
+
+    # zrun has declined, so the hooks leave the launcher alone from now on, unless the launch gets a second chance. For
+    # example, a torchrun command line that zrun cannot read is offered again once torchrun has parsed it.
     if not launch.is_offered_again:
         declined_launches.append(launch)
 

@@ -75,7 +75,7 @@ def _run_child(spec: JobSpec, runs_dir: Path) -> int:
             # Under srun, another task's exit may bring a SIGTERM, which must not replace our exit code.
             signals.protect_exit_code(folder.requested_exit_status())
 
-        # `requested_exit_status` has an exit code if a launch or a signal has asked to end the whole command early.
+        # A launch or a signal may have asked to end the whole command early.
         if (end_code := folder.requested_exit_status()) is not None:
             processes.end_command(ending_signal)
             # This stores the status in each launch's run directory, so that the next command knows whether to resume.
@@ -95,9 +95,10 @@ def _run_child(spec: JobSpec, runs_dir: Path) -> int:
 
 def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[bytes]":
     """Start the command as a shell would. Raises UsageError."""
-    # zrun may have been called by its path, in a virtual environment that is not activated.
-    if never_activated := [folder for folder in training_folders() if folder not in os.get_exec_path()]:
-        variables["PATH"] = os.pathsep.join([*os.get_exec_path(), *never_activated])
+    # zrun may have been called by its path, in a virtual environment that is not activated. Add that environment to
+    # PATH, so that the command finds its `torchrun`.
+    if missing_folders := [folder for folder in training_folders() if folder not in os.get_exec_path()]:
+        variables["PATH"] = os.pathsep.join([*os.get_exec_path(), *missing_folders])
 
     program = Path(words[0])
     # The command begins with an assignment, as in `A=1 torchrun train.py`.
@@ -106,7 +107,7 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
     elif program.is_file():
         with program.open("rb") as file:
             can_execute = os.access(program, os.X_OK) and file.read(4).startswith((b"#!", b"\x7fELF"))
-        interpreter = [] if can_execute else ["bash"]
+        interpreter = [] if can_execute else ["bash"]  # as for a train.sh without `chmod +x` or a `#!` line
         path = str(program) if "/" in words[0] else f"./{program}"
         words = [*interpreter, path, *words[1:]]
 
