@@ -16,11 +16,11 @@ _GPU_SIZES: Final = (64 << 20, 256 << 20)
 _LONG_ENOUGH_S: Final = 0.1
 
 
-def time_collective(op: str, count: int, device: torch.device, group: dist.ProcessGroup) -> float:
-    """Time a collective of `count` bytes in all groups at once. Return the slowest rank's median in seconds."""
+def time_collective(op: str, tensor_bytes: int, device: torch.device, group: dist.ProcessGroup) -> float:
+    """Time a collective of `tensor_bytes` in all groups at once. Return the slowest rank's median in seconds."""
     group_size = dist.get_world_size(group)
     # Elements have four bytes, and their number must be divisible by the group's size.
-    whole = torch.zeros(count // 4 // group_size * group_size, device=device)
+    whole = torch.zeros(tensor_bytes // 4 // group_size * group_size, device=device)
     part = torch.zeros(whole.numel() // group_size, device=device)
     calls: dict[str, Callable[[], Any]] = {
         "all_gather": lambda: dist.all_gather_into_tensor(whole, part, group),

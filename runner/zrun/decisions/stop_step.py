@@ -38,19 +38,21 @@ class StopProposal:
     """The signal that the script's handler gets after the save for a stop, or 0."""
 
 
-def propose(places: Iterable[RankPosition], kind: StopKind, sequence: int) -> StopProposal:
+def propose(positions: Iterable[RankPosition], kind: StopKind, sequence: int) -> StopProposal:
     """Return the first proposal: one step ahead of the furthest rank, and at least step 1."""
-    return StopProposal(kind, sequence, max((place.step for place in places), default=0) + 1)
+    return StopProposal(kind, sequence, max((position.step for position in positions), default=0) + 1)
 
 
-def advance_proposal(ask: StopProposal, places: list[RankPosition]) -> StopProposal:
+def advance_proposal(proposal: StopProposal, positions: list[RankPosition]) -> StopProposal:
     """Return the proposal unchanged, confirmed, or raised to a later step under the next sequence number."""
-    if ask.confirmed or not places:
-        return ask
-    if all(place.acknowledged >= ask.sequence for place in places):
-        return replace(ask, confirmed=True)
-    if any(place.acknowledged < ask.sequence and place.step > ask.step for place in places):
-        margin = min(2**ask.raised, MAX_MARGIN)
-        furthest_step = max(place.step for place in places)
-        return replace(ask, sequence=ask.sequence + 1, step=furthest_step + margin, raised=ask.raised + 1)
-    return ask
+    if proposal.confirmed or not positions:
+        return proposal
+    if all(position.acknowledged >= proposal.sequence for position in positions):
+        return replace(proposal, confirmed=True)
+    if any(position.acknowledged < proposal.sequence and position.step > proposal.step for position in positions):
+        margin = min(2**proposal.raised, MAX_MARGIN)
+        furthest_step = max(position.step for position in positions)
+        return replace(
+            proposal, sequence=proposal.sequence + 1, step=furthest_step + margin, raised=proposal.raised + 1
+        )
+    return proposal

@@ -112,7 +112,7 @@ def format_summary(report: Report) -> list[str]:
     aspect_results = " · ".join(f"{aspect} {equality}" for aspect, equality in compared.outcome_by_aspect.items())
     repeats = f", {compared.repeated_step_count} repeated across all ranks" if compared.repeated_step_count else ""
     lines = [f"{aspect_results}  ({compared.steps} steps{repeats})"]
-    checks = _name_checks(report)
+    checks = _checks_by_name(report)
     lines.append(" · ".join(f"{aspect} {check.outcome}" for aspect, check in checks.items()))
 
     unchecked = {
@@ -140,7 +140,7 @@ def format_summary(report: Report) -> list[str]:
     return [*lines, f"NOT PASSED{_describe_failure(report)}", *(f"  {text}" for text in details)]
 
 
-def _name_checks(report: Report) -> dict[str, Check]:
+def _checks_by_name(report: Report) -> dict[str, Check]:
     """Return the comparisons other than that of the steps, by their names in the report."""
     if not report.outcomes:  # without faults, nothing is restored
         return {"saved files": report.saved_files_check}
@@ -156,7 +156,7 @@ def list_unseen(report: Report) -> list[str]:
         *compared.why_not,
         *(f"some {aspect}" for aspect in compared.outcome_by_aspect if aspect in partly_compared),
     ]
-    for aspect, check in _name_checks(report).items():
+    for aspect, check in _checks_by_name(report).items():
         unseen += [aspect] if check.outcome == NOT_COMPARED else check.left_out
     return [*unseen, "the script's other variables"]
 

@@ -256,11 +256,11 @@ class CommandRun(StoredRun):
         This applies only after a requeue by Slurm, which runs the same batch script again, perhaps on another day.
         """
         slurm = self.command.slurm
-        if (
-            slurm is None
-            or not slurm.requeue_count
-            or not self.command.invocation.dated_word_positions.issuperset(changed.words)
-        ):
+        if slurm is None or not slurm.requeue_count:
+            return False
+        # A dated word is one such as `--out=logs/$(date +%F)`.
+        only_dates_differ = self.command.invocation.dated_word_positions.issuperset(changed.words)
+        if not only_dates_differ:
             return False
         return not runs.mentioned_variables(self.folder, changed.variables)
 

@@ -62,12 +62,13 @@ def _own_runs(runs_dir: Path) -> list[RunFolder]:
     folders = []
     for folder in runs.find_runs_where(runs_dir, lambda _: True):
         record = slurm_record.read(folder)
-        if (
-            record
-            and slurm_queue.is_inside(record)
-            and not (other_runs.read_match(folder) or describe_foreign_ownership(folder.root))
-        ):
-            folders.append(folder)
+        if not record or not slurm_queue.is_inside(record):
+            continue  # it belongs to no Slurm job, or to another
+        if other_runs.read_match(folder):
+            continue  # it turned out to be the same training as an earlier run, which continues in its place
+        if describe_foreign_ownership(folder.root):
+            continue  # it has files of another user, and so cannot be trusted
+        folders.append(folder)
     return folders
 
 

@@ -179,11 +179,8 @@ class NodeMachine:
             if Flag.FINISHED in heartbeat.flags and worker.finished_at is None:
                 worker.finished_at = state.now
             # A SIGTERM that zrun has not sent is a preemption.
-            if (
-                Flag.TERM_SEEN in heartbeat.flags
-                and worker.signalled_unix is None
-                and record.term_signal_sent_at is None
-            ):
+            has_zrun_signalled = worker.signalled_unix is not None or record.term_signal_sent_at is not None
+            if Flag.TERM_SEEN in heartbeat.flags and not has_zrun_signalled:
                 state.term_seen = True
 
     def _mark_signalled(self, ranks: list[int], unix: float) -> None:

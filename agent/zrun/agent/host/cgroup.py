@@ -104,10 +104,14 @@ def _locate_in_mount(mount: list[str], controller: str, path: str) -> Path | Non
     options = mount[separator + 3]
 
     is_v1_of_controller = fstype == "cgroup" and controller in options.split(",")
-    fits = is_v1_of_controller if controller else fstype == "cgroup2"
-    # ".." appears in the path of a group outside this process's cgroup namespace.
-    if not fits or ".." in Path(path).parts or not Path(path).is_relative_to(mounted_cgroup):
+    is_wanted_hierarchy = is_v1_of_controller if controller else fstype == "cgroup2"
+    if not is_wanted_hierarchy:
         return None
+    if ".." in Path(path).parts:
+        return None  # the group is outside this process's cgroup namespace
+    if not Path(path).is_relative_to(mounted_cgroup):
+        return None  # the mount shows only another subtree, as a container's may
+
     # mountinfo writes a space as \040.
     return Path(mount_point.replace("\\040", " ")) / Path(path).relative_to(mounted_cgroup)
 

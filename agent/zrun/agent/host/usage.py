@@ -113,7 +113,7 @@ class UsageMeter:
         shm = _read_shm(by_holder, zrun_memory)
         readings = [self._read_host_memory(list(families.values()), shm.used, zrun_memory), shm]
         for holder, group in by_holder.items():
-            readings += self._read_own_limits(holder, group)
+            readings += self._read_process_limits(holder, group)
         readings += [_read_gpu(rank.rank, rank.gpu) for rank in families if rank.gpu is not None]
 
         largest_pids = {
@@ -170,7 +170,7 @@ class UsageMeter:
             room = min(room, max(0, limit - private - largest_shared))
         return Reading(Resource.HOST_MEMORY, used, room, limit, limit_name, shares=bytes_by_holder)
 
-    def _read_own_limits(self, holder: Holder, group: Sequence[_Process]) -> Iterator[Reading]:
+    def _read_process_limits(self, holder: Holder, group: Sequence[_Process]) -> Iterator[Reading]:
         """Yield a reading for each limit per process, taken from the holder's process that is nearest to that limit."""
         nearest = _nearest_to_file_limit(group)
         room = nearest.open_files_limit - nearest.open_files

@@ -17,8 +17,8 @@ from typing import Any, Final
 from zrun.capture.script import syntax
 from zrun.capture.script.syntax import SourceFile
 
-_DISPLAY: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
-"""The arguments of progress bars, which do not affect the items."""
+_PROGRESS_BAR_ARGUMENTS: Final = frozenset({"desc", "description", "postfix", "initial", "total", "disable"})
+"""These do not affect the items."""
 _CALL_DEPTH: Final = 2
 """How many levels of the script's own functions are followed from a header. Names below that go unnoticed."""
 DRAWS: Final = re.compile(r"rand(om|int|range|perm|n)?|shuffle|permutation|choices?|sample|integers|multinomial")
@@ -99,14 +99,14 @@ def read_header(source: SourceFile, loop: ast.For, texts: Mapping[str, str], *, 
         calls=frozenset(calls),
         names_used_in_calls=names_used_in_calls,
         generators=frozenset(function.name for function in generators),
-        unseeded_generators=frozenset(function.name for function in generators if _shuffles(function)),
+        unseeded_generators=frozenset(function.name for function in generators if _shuffles_unseeded(function)),
         nonlocally_assigned_names=source.nonlocally_assigned_names,
     )
 
 
 def _relevant(node: ast.AST, *, skips_start: bool) -> Iterator[ast.AST]:
     """Walk a header, without a progress bar's labels and, with `skips_start`, without the start of a range."""
-    if isinstance(node, ast.keyword) and node.arg in _DISPLAY:
+    if isinstance(node, ast.keyword) and node.arg in _PROGRESS_BAR_ARGUMENTS:
         return
     yield node
     children = list(ast.iter_child_nodes(node))
@@ -164,7 +164,7 @@ def _used_by(call: ast.Call) -> set[str]:
     return {getattr(part, "id", "") or getattr(part, "attr", "") for part in parts} - {"self"}
 
 
-def _shuffles(function: ast.FunctionDef) -> bool:
+def _shuffles_unseeded(function: ast.FunctionDef) -> bool:
     """Return whether a function surely shuffles with the global random state, without having seeded it.
 
     Only its top-level statements count, because a branch or loop may draw nothing.

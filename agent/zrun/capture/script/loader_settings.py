@@ -91,12 +91,12 @@ def stream_integers_of(loader: Any) -> list[dict[str, int]]:
     return [{name: value for name, value in dict_of(loader.dataset).items() if type(value) is int}]
 
 
-def restore_stream_integers(loader: Any, counters: list[dict[str, int]]) -> None:
+def restore_stream_integers(loader: Any, saved_integers: list[dict[str, int]]) -> None:
     """Give a loader's stream the integers that it had before the saved pass began.
 
-    For a loader without a stream, `counters` is empty. Only in a save of 0.4.0 or earlier does it have the samplers'.
+    Without a stream, `saved_integers` is empty. Only in a save of 0.4.0 or earlier does it have the samplers'.
     """
     sources = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else _samplers_of(loader)
-    for source, saved in zip(sources, counters, strict=False):
+    for source, saved in zip(sources, saved_integers, strict=False):
         for name in saved.keys() & dict_of(source).keys():
             set_attribute(source, name, saved[name])

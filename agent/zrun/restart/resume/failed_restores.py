@@ -41,12 +41,13 @@ def record_error(step: int, error: Exception, *, follows_restore: bool) -> None:
     `follows_restore` says that zrun has restored that step, so that no step has succeeded since.
     """
     text = summarize(error)
-    # Errors of a device, the network or the storage are not recorded. Running out of GPU memory is, since a restore
-    # can cause that.
-    if device_error_code(text) not in {None, ErrorCode.DEVICE_OOM} or NOT_THE_SCRIPTS_FAULT.search(text):
+    # A device's error says nothing about the state, except for a lack of memory, which a restore can cause.
+    if device_error_code(text) not in {None, ErrorCode.DEVICE_OOM}:
         return
-    if not isinstance(error, OSError) and find_outage_of(error) is None:
-        _record(_RAISED, step=step, error=text[:_LONGEST_ERROR], follows_restore=follows_restore)
+    # Neither does an error of the network, the storage or an outside service.
+    if NOT_THE_SCRIPTS_FAULT.search(text) or isinstance(error, OSError) or find_outage_of(error) is not None:
+        return
+    _record(_RAISED, step=step, error=text[:_LONGEST_ERROR], follows_restore=follows_restore)
 
 
 def find_failure(entries: Sequence[Entry], attempt: int, step: int, cause: str) -> str | None:

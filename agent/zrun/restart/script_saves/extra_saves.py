@@ -158,11 +158,15 @@ class ExtraSaves:
         superseded_names = []
         newest_records = {record.path: record for record in self._records}
         for name, record in newest_records.items():
-            # The record gives a reason to keep a save that the user has requested, or whose step is beyond `step`.
-            if record.series != series or record.find_reason_to_keep(step) or name in self._spared:
+            if record.series != series:
+                continue  # it belongs to another training or folder
+            if record.find_reason_to_keep(step):
+                continue  # as when the user has requested it, or its step is beyond `step`
+            if name in self._spared:
                 continue
-            contains_newer = Path(newer).is_relative_to(name)
-            if not contains_newer and record.fits_stamp():
+            if Path(newer).is_relative_to(name):
+                continue  # deleting it would delete the new checkpoint too
+            if record.fits_stamp():  # otherwise it is gone, or the program has overwritten it
                 superseded_names.append(name)
         return superseded_names
 

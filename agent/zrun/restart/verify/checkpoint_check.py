@@ -60,10 +60,11 @@ class CheckpointCheck:
     def repair(self, resume: Resume, match: Match, references: References | None) -> Match:
         """Put the right weights in place if all ranks can do so alike. Return how they compare then."""
         save, reference, comparison = match
-        # `has_shared_references` says that all ranks see the same references. Otherwise only some ranks might repair their weights.
-        if not (
-            resume.is_caused_by_zrun and resume.has_shared_references and self._weights.can_repair(comparison.different)
-        ):
+        if not resume.is_caused_by_zrun:
+            return match  # a resume of the script's own must behave as without zrun
+        if not resume.has_shared_references:
+            return match  # only the ranks that see the references would repair their weights
+        if not self._weights.can_repair(comparison.different):
             return match
 
         with self._repair_guard:

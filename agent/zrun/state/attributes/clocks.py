@@ -28,14 +28,14 @@ _CLOCKS: Final[dict[str, Callable[[], Any]]] = {
 }
 """Saves contain these names, so they must not change. On Linux, `perf_counter` is the monotonic clock."""
 _PER_SECOND: Final = {"time": 1, "time_ms": 10**3, "time_ns": 10**9, "monotonic": 1, "monotonic_ns": 10**9}
-_DATE: Final = "datetime"
+_NAIVE_DATE: Final = "datetime"
 _UTC_DATE: Final = "datetime_utc"
 """Two more clock names: for a datetime without a time zone, and for one with any zone, which is restored in UTC."""
 _DAY_S: Final = 86400
 _FURTHEST_DEADLINE_S: Final = 31 * _DAY_S
 _CLOCK_WORD: Final = re.compile(r"(^|_)(time|timer|timestamp|clock|now|monotonic|perf_counter|deadline)($|_)")
 _MONOTONIC_CALL: Final = re.compile(r"(monotonic|perf_counter)(_ns)?|default_timer|_?(clock|now)")
-_TEMPORARY: Final = frozenset({"mkdtemp", "mkstemp"})
+_TEMPFILE_CALLS: Final = frozenset({"mkdtemp", "mkstemp"})
 
 
 class Clocks:
@@ -65,7 +65,7 @@ class Clocks:
             # A Unix time within this process's life, with a fraction, cannot be a count. The code need not agree.
             is_unmistakable = name == "time" and value <= now and value != int(value)
             is_in_range = value <= now + _FURTHEST_DEADLINE_S * _PER_SECOND[name]
-            if is_unmistakable or (is_in_range and self._may_read(name, owner, attribute)):
+            if is_unmistakable or (is_in_range and self._source_suggests_reading(name, owner, attribute)):
                 return name
         return None
 
@@ -77,12 +77,12 @@ class Clocks:
         # The day's margin is for a date without a time zone, which may have been read in any.
         if not process_start_offset_s - _DAY_S <= date_offset_s <= _FURTHEST_DEADLINE_S:
             return None
-        return _DATE if date.tzinfo is None else _UTC_DATE
+        return _NAIVE_DATE if date.tzinfo is None else _UTC_DATE
 
     def is_temporary_path(self, value: Any, owner: type, attribute: str) -> bool:
         """Whether the value names a temporary file or folder, as after `self.cache = tempfile.mkdtemp()`."""
         is_path = type(value) is str and value.startswith("/")
-        return is_path and not _TEMPORARY.isdisjoint(self._calls_behind(owner, attribute))
+        return is_path and not _TEMPFILE_CALLS.isdisjoint(self._calls_behind(owner, attribute))
 
     def lead_s(self, path: str, clock: str, value: Any) -> float:
         """Return how far in the future a reading lay when it was first seen. `path` identifies its attribute.
@@ -94,7 +94,7 @@ class Clocks:
             self._leads[path] = value, max(0.0, offset_s(clock, value))
         return self._leads[path][1]
 
-    def _may_read(self, clock: str, owner: type, attribute: str) -> bool:
+    def _source_suggests_reading(self, clock: str, owner: type, attribute: str) -> bool:
         """Whether the code of the class `owner` suggests that the attribute holds a reading of `clock`."""
         calls = self._calls_behind(owner, attribute)
         # Few numbers are as large as a Unix time, so a name such as `start_time` is evidence enough.
@@ -129,14 +129,14 @@ class Clocks:
 
 def offset_s(clock: str, value: Any) -> float:
     """Return how far a reading lies in the future."""
-    if clock in {_DATE, _UTC_DATE}:
+    if clock in {_NAIVE_DATE, _UTC_DATE}:
         return float(value.timestamp() - time.time())
     return float(value - _CLOCKS[clock]()) / _PER_SECOND[clock]
 
 
 def clock_value_after(clock: str, seconds: float) -> Any:
     """Return what the clock will read in so many seconds."""
-    if clock in {_DATE, _UTC_DATE}:
+    if clock in {_NAIVE_DATE, _UTC_DATE}:
         return datetime.now(timezone.utc if clock == _UTC_DATE else None) + timedelta(seconds=seconds)
     now = _CLOCKS[clock]()
     return now + type(now)(seconds * _PER_SECOND[clock])

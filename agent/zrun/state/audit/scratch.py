@@ -23,7 +23,7 @@ _MAY_NOT_RUN: Final = (
     *(ast.For, ast.While, ast.Try, ast.Match, ast.FunctionDef),
     *(ast.BoolOp, ast.Lambda, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp),
 )
-Fresh = frozenset[str]
+_Overwritten = frozenset[str]
 """The *places* that have been overwritten on every path so far: "x" for `self.x`, or "x[i]" for `self.x[i]`."""
 
 
@@ -99,28 +99,28 @@ class _AttributeFlow:
         """The call stack of the methods being followed, which stops a recursion."""
         self._aliases: dict[str, str] = {}
         """The current method's locals that stand for the attribute, as after `noise = self.noise`."""
-        self._returns: list[Fresh] = []
+        self._returns: list[_Overwritten] = []
         """What was overwritten at each `return` of the current method."""
-        self._results: dict[tuple[ast.AST, Fresh], Fresh] = {}
+        self._results: dict[tuple[ast.AST, _Overwritten], _Overwritten] = {}
         """Caches the results of `visit_method`."""
         self.fresh_reads = self.stale_reads = 0
         self.in_place = False
         """Whether some write goes into the existing value, as `copy_`, `out=` and `[:] =` do."""
 
-    def visit_method(self, method: ast.AST, fresh: Fresh) -> Fresh:
+    def visit_method(self, method: ast.AST, overwritten: _Overwritten) -> _Overwritten:
         """Follow one method, and return what is overwritten at all its exits."""
         if method in self._running:
-            return fresh
-        if (method, fresh) not in self._results:
+            return overwritten
+        if (method, overwritten) not in self._results:
             callers_state = (self._aliases, self._returns)
             self._aliases = {}
             self._returns = []
             self._running.append(method)
-            at_end = self._visit_all(ast.iter_child_nodes(method), fresh)
-            self._results[method, fresh] = at_end.intersection(*self._returns)
+            at_end = self._visit_all(ast.iter_child_nodes(method), overwritten)
+            self._results[method, overwritten] = at_end.intersection(*self._returns)
             self._running.pop()
             self._aliases, self._returns = callers_state
-        return self._results[method, fresh]
+        return self._results[method, overwritten]
 
     def _place(self, node: ast.AST) -> str | None:
         """Return the place that `node` names, such as "x" for `self.x.data[:]`, or None if it is not the attribute."""
@@ -134,16 +134,16 @@ class _AttributeFlow:
             return whole if _is_everything(node.slice) else f"{whole}[{ast.unparse(node.slice)}]"
         return None
 
-    def _visit_all(self, nodes: Iterable[ast.AST], fresh: Fresh) -> Fresh:
+    def _visit_all(self, nodes: Iterable[ast.AST], overwritten: _Overwritten) -> _Overwritten:
         for node in nodes:
-            fresh = self._visit(node, fresh)
-        return fresh
+            overwritten = self._visit(node, overwritten)
+        return overwritten
 
-    def _visit(self, node: Any, fresh: Fresh) -> Fresh:
+    def _visit(self, node: Any, overwritten: _Overwritten) -> _Overwritten:
         """Count the node if it reads the attribute, and otherwise look inside it."""
         if place := self._place(node):
             # Overwriting "x" has also overwritten "x[i]".
-            if any(place == written or place.startswith(f"{written}[") for written in fresh):
+            if any(place == written or place.startswith(f"{written}[") for written in overwritten):
                 self.fresh_reads += 1
             else:
                 self.stale_reads += 1
@@ -154,22 +154,22 @@ class _AttributeFlow:
         elif isinstance(node, ast.Compare) and ast.unparse(node).endswith((" is None", " is not None")):
             # `self.noise is None` does not read the content either.
             if not self._place(node.left):
-                fresh = self._visit_all(ast.iter_child_nodes(node), fresh)
+                overwritten = self._visit_all(ast.iter_child_nodes(node), overwritten)
         else:
-            fresh = self._visit_compound(node, fresh)
-        return fresh
+            overwritten = self._visit_compound(node, overwritten)
+        return overwritten
 
-    def _visit_compound(self, node: Any, fresh: Fresh) -> Fresh:
+    def _visit_compound(self, node: Any, overwritten: _Overwritten) -> _Overwritten:
         """Visit the parts of a node, in the order and on the paths in which they run."""
         if isinstance(node, ast.Assign):
-            return self._visit_assign(node, fresh)
+            return self._visit_assign(node, overwritten)
         if isinstance(node, ast.Call):
-            return self._visit_call(node, fresh)
+            return self._visit_call(node, overwritten)
 
         if isinstance(node, _BRANCHES):
-            fresh = self._visit(node.test, fresh)
+            overwritten = self._visit(node.test, overwritten)
             if_true, if_false = (
-                self._visit_all(branch if isinstance(branch, list) else [branch], fresh)
+                self._visit_all(branch if isinstance(branch, list) else [branch], overwritten)
                 for branch in (node.body, node.orelse)
             )
             return if_true & if_false
@@ -177,21 +177,21 @@ class _AttributeFlow:
             # Its reads count, but later code cannot rely on its writes.
             for _, part in ast.iter_fields(node):
                 parts = part if isinstance(part, list) else [part]
-                self._visit_all([child for child in parts if isinstance(child, ast.AST)], fresh)
-            return fresh
-        fresh = self._visit_all(ast.iter_child_nodes(node), fresh)
+                self._visit_all([child for child in parts if isinstance(child, ast.AST)], overwritten)
+            return overwritten
+        overwritten = self._visit_all(ast.iter_child_nodes(node), overwritten)
         if isinstance(node, ast.Return):
-            self._returns.append(fresh)
-        return fresh
+            self._returns.append(overwritten)
+        return overwritten
 
-    def _visit_assign(self, node: ast.Assign, fresh: Fresh) -> Fresh:
+    def _visit_assign(self, node: ast.Assign, overwritten: _Overwritten) -> _Overwritten:
         first = node.targets[0]
         # `noise = self.noise` reads no content, and only gives the attribute a second name.
         if len(node.targets) == 1 and isinstance(first, ast.Name) and self._place(node.value) == self._attribute:
             self._aliases[first.id] = self._attribute
-            return fresh
+            return overwritten
 
-        fresh = self._visit(node.value, fresh)
+        overwritten = self._visit(node.value, overwritten)
         for target in node.targets:
             if isinstance(target, ast.Name):
                 if target.id in self._aliases:
@@ -199,12 +199,12 @@ class _AttributeFlow:
             elif place := self._place(target):
                 if isinstance(target, ast.Subscript) and _is_everything(target.slice):
                     self.in_place = True
-                fresh |= {place}
+                overwritten |= {place}
             else:
-                fresh = self._visit(target, fresh)
-        return fresh
+                overwritten = self._visit(target, overwritten)
+        return overwritten
 
-    def _visit_call(self, node: ast.Call, fresh: Fresh) -> Fresh:
+    def _visit_call(self, node: ast.Call, overwritten: _Overwritten) -> _Overwritten:
         """Visit a call. It may overwrite a place, as in `self.x.copy_(y)` or `out=self.x`, or enter another method."""
         function = node.func
         written = None
@@ -219,12 +219,12 @@ class _AttributeFlow:
             else:
                 inputs.append(keyword.value)
 
-        fresh = self._visit_all(inputs, fresh)
+        overwritten = self._visit_all(inputs, overwritten)
         if written:
             self.in_place = True
-            return fresh | {written}
+            return overwritten | {written}
 
         # For `self.helper()`, follow every version of that method, and keep what all of them have overwritten.
         called = self._methods.get(_called_method(node) or "", [])
-        results = [self.visit_method(method, fresh) for method in called]
-        return frozenset.intersection(*results) if results else fresh
+        results = [self.visit_method(method, overwritten) for method in called]
+        return frozenset.intersection(*results) if results else overwritten

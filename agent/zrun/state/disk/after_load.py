@@ -19,7 +19,7 @@ from zrun.watch.rank.consensus import Consensus
 _FROZEN: Final = "frozen"
 """The `--allow-changed` key for frozen tensors that a checkpoint omits."""
 
-_OWN_NAMES: Final = {
+_NAMES_FOR_USER: Final = {
     "progress": "run.state",
     "data/sampler": "the state of the sampler",
     "extra:trainer-loop": "the loss since the last log line",
@@ -119,7 +119,7 @@ def _per_rank_names(manifest: Manifest) -> list[str]:
 
 
 def _name_for_user(key: str) -> str:
-    for part, name in _OWN_NAMES.items():
+    for part, name in _NAMES_FOR_USER.items():
         if key == part or key.startswith(f"{part}/"):
             return name
     return key.removeprefix("extra:")

@@ -62,10 +62,10 @@ class Room(NamedTuple):
 
     def fits(self, copies: int) -> bool:
         """Whether the next save fits now, and `copies` checkpoints fit once the existing ones have been replaced."""
-        return self.free_disk_bytes < 0 or (
-            self.needed_bytes <= self.free_disk_bytes
-            and self.needed_bytes * copies <= self.free_disk_bytes + self.held_bytes
-        )
+        if self.free_disk_bytes < 0:
+            return True  # the free space is unknown, as in an object store
+        next_save_fits = self.needed_bytes <= self.free_disk_bytes
+        return next_save_fits and self.needed_bytes * copies <= self.free_disk_bytes + self.held_bytes
 
 
 def check(

@@ -35,11 +35,11 @@ class BatchSeeder:
     def __init__(self) -> None:
         self.seed: int | None = None
         self.epoch = 0
-        self._skip = 0
+        self._skip_in_new_passes = 0
         """The argument of `skipping` while that is active."""
         self.skip_request_count = 0
         """Increases whenever an iterator is told to skip, so that a caller can see whether `skipping` had an effect."""
-        self._to_skip: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._pending_skips: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
     def stop_seeding(self) -> None:
         self.seed = None
@@ -53,23 +53,23 @@ class BatchSeeder:
     @contextmanager
     def skipping(self, batches: int) -> Iterator[None]:
         """Make map-style passes that begin in this context skip their first `batches` without reading them."""
-        self._skip = batches
+        self._skip_in_new_passes = batches
         try:
             yield
         finally:
-            self._skip = 0
+            self._skip_in_new_passes = 0
 
     def begin_pass(self, original: Callable[..., None], iterator: Any, /, *args: Any, **kwargs: Any) -> None:
         """Wrap `__init__`, and `_reset` for persistent workers: note the batches to skip before any is prefetched."""
         original(iterator, *args, **kwargs)
         # Only a map-style dataset has indices that can be dropped. A stream's batches have to be read.
-        if self._skip and iterator._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
-            self._to_skip[iterator] = self._skip
+        if self._skip_in_new_passes and iterator._dataset_kind == dataloader._DatasetKind.Map:  # noqa: SLF001
+            self._pending_skips[iterator] = self._skip_in_new_passes
             self.skip_request_count += 1
 
     def prepare(self, iterator: Any, record: PassRecord) -> None:
         """Have the first request of a pass skip the batches that were noted for it."""
-        record.batches_to_skip = self._to_skip.pop(iterator, 0)
+        record.batches_to_skip = self._pending_skips.pop(iterator, 0)
 
     def request(self, iterator: Any, _record: PassRecord, index: Any) -> Any:
         """Seed this process for the indices, or return a request that seeds the worker."""

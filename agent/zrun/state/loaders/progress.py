@@ -33,7 +33,10 @@ class RereadProgress:
             self._first = (done, now)
             self._line_at = now
             return
-        if self._rank.rank or now < self._line_at + self._pause_s or done >= self._total:
+        if self._rank.rank != 0:
+            return
+        is_line_due = now >= self._line_at + self._pause_s and done < self._total
+        if not is_line_due:
             return
 
         first_done, first_at = self._first

@@ -17,12 +17,12 @@ from zrun.core.batches.bad_samples import FailedRead
 
 SAMPLE_MARK: Final = "_zrun_sample"
 BATCH_MARK: Final = "_zrun_batch"
-_POSTPONED_MARK: Final = "_zrun_postponed"
+_TASKS_MARK: Final = "_zrun_postponed"
 _READ_MARK: Final = "_zrun_failed_read"
 UNHOOKED_MARK: Final = "_zrun_from_unhooked_worker"
 
 _MAX_SAMPLE_CHARACTERS: Final = 100
-_investigating: Final = threading.RLock()
+_tasks_lock: Final = threading.RLock()
 """The watcher thread may be running the tasks when the main thread comes to its final report."""
 
 replaced: Final[set[str]] = set()
@@ -37,7 +37,7 @@ def mark(error: BaseException, index: Any) -> None:
 
 
 def clear_marks(error: BaseException) -> None:
-    for name in (SAMPLE_MARK, BATCH_MARK, _READ_MARK, _POSTPONED_MARK):
+    for name in (SAMPLE_MARK, BATCH_MARK, _READ_MARK, _TASKS_MARK):
         vars(error).pop(name, None)
 
 
@@ -73,7 +73,7 @@ def attach_read(error: BaseException, read: FailedRead) -> None:
     vars(error)[_READ_MARK] = read
 
 
-class _Postponed(list[Callable[[BaseException], None]]):
+class _DeferredTasks(list[Callable[[BaseException], None]]):
     def __reduce__(self) -> Any:
         return list, ()  # a script may pickle the exception, so the tasks are pickled as an empty list
 
@@ -83,23 +83,23 @@ def defer_until_fatal(error: BaseException, task: Callable[[BaseException], None
 
     The task is stored on the error, so it must not hold the error itself: that would make a reference cycle.
     """
-    vars(error)[_POSTPONED_MARK] = _Postponed([*vars(error).get(_POSTPONED_MARK, ()), task])
+    vars(error)[_TASKS_MARK] = _DeferredTasks([*vars(error).get(_TASKS_MARK, ()), task])
 
 
 def has_postponed(errors: list[BaseException]) -> bool:
-    return any(vars(error).get(_POSTPONED_MARK) for error in errors)
+    return any(vars(error).get(_TASKS_MARK) for error in errors)
 
 
 def run_deferred_tasks(errors: list[BaseException]) -> None:
     """Run the tasks of a fatal chain of errors. The random state is preserved, since a `finally` may save it."""
     from zrun.watch.objects.global_states import preserve_states
 
-    with _investigating:
+    with _tasks_lock:
         for error in errors:
-            for task in vars(error).get(_POSTPONED_MARK, ()):
+            for task in vars(error).get(_TASKS_MARK, ()):
                 with suppress(BaseException), preserve_states():  # nothing may replace the script's error
                     task(error)
-            vars(error).pop(_POSTPONED_MARK, None)
+            vars(error).pop(_TASKS_MARK, None)
 
 
 def describe(errors: list[BaseException]) -> dict[str, Any]:

@@ -80,8 +80,12 @@ class StepData:
     def describe_batch(self) -> BatchContents | None:
         """Describe the training batch that the script has received. Return None unless it is in that batch's step."""
         heartbeat = self._rank.heartbeat
-        if not self._micro_batches or heartbeat is None or heartbeat.completed_step() >= self._step or self.is_reading:
+        if not self._micro_batches or heartbeat is None:
             return None
+        if heartbeat.completed_step() >= self._step:
+            return None  # the batch's step is over, as during an evaluation
+        if self.is_reading:
+            return None  # an error now concerns the next batch
 
         indices = self._indices()
         if len(indices) > _MAX_REPORTED:

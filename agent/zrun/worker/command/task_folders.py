@@ -33,8 +33,10 @@ def _on_file_event(event: str, arguments: tuple[Any, ...]) -> None:
 
     They are `open` with (path, mode, flags), `os.mkdir` with (path, ...), and `os.rename` with (source, target, ...).
     """
-    if len(_was_new) >= _MAX_PATHS or (event == "open" and not arguments[2] & os.O_CREAT):
-        return
+    if len(_was_new) >= _MAX_PATHS:
+        return  # the second start will take any further paths for ones that existed before the job
+    if event == "open" and not arguments[2] & os.O_CREAT:
+        return  # this call cannot create a file
 
     name = arguments[1] if event == "os.rename" else arguments[0]
     with suppress(TypeError, ValueError, OSError):  # a descriptor, or a name that the operation itself will reject

@@ -55,11 +55,11 @@ def _affected_jobs(cluster: Cluster, row: DamagedRow) -> list[JobRecord]:
     return [job for job in cluster.unfinished_jobs.values() if job.restored_event_number < row.n]
 
 
-def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
+def _report(cluster: Cluster, job: JobRecord, event_number: int) -> None:
     """Record the failure in the run directory, unless that is deleted or the job had finished."""
     checkpoint_dir = parse_location(job.spec.checkpoint.dir or "checkpoints", job.folder.root)
     reason = (
-        f"event {n} of the coordinator's journal is damaged, so the job is saved and stopped; "
+        f"event {event_number} of the coordinator's journal is damaged, so the job is saved and stopped; "
         f"to continue, launch it with --set checkpoint.resume={shlex.quote(str(checkpoint_dir))}"
     )
 
@@ -76,4 +76,4 @@ def _report(cluster: Cluster, job: JobRecord, n: int) -> None:
         "exit_code": Exit.FAILED,
     }
     cluster.file_writer.put(job.folder.root, job.folder.verdict_file, failed_verdict)
-    job.run_files.append_remark(n, "job isolated", error=reason)
+    job.run_files.append_remark(event_number, "job isolated", error=reason)

@@ -71,8 +71,11 @@ def _library() -> Path | None:
             return None
         if not path.exists():
             _build(source, path)
-        if not trust.why_untrusted(path, exported=True) and not os.statvfs(path).f_flag & os.ST_NOEXEC:
-            return path
+        if trust.why_untrusted(path, exported=True):  # as when another user could replace it
+            return None
+        if os.statvfs(path).f_flag & os.ST_NOEXEC:  # no library can be loaded from a `noexec` mount
+            return None
+        return path
     return None
 
 

@@ -39,7 +39,7 @@ With `optimizer.step(closure=...)`, forward and backward run inside the step, so
 """
 _listeners: dict[str, list[Listener]] = {_AFTER_CLOSURE: []}
 """BEFORE_STEP and AFTER_STEP become keys with their first listener, when their hook is registered with torch."""
-_diversion: list[Callable[[str, object], object]] = []
+_interceptors: list[Callable[[str, object], object]] = []
 """Holds the function that was given to `set_step_interceptor`, if any."""
 
 
@@ -60,12 +60,12 @@ def listen(
     return lambda: listeners.remove(listener)
 
 
-def set_step_interceptor(take: Callable[[str, object], object] | None) -> None:
-    """From now on, skip the listeners whenever `take(side, optimizer)` returns True. None ends that.
+def set_step_interceptor(intercept: Callable[[str, object], object] | None) -> None:
+    """From now on, skip the listeners whenever `intercept(side, optimizer)` returns True. None ends that.
 
     This is for the capture of a CUDA graph, in which a step is only recorded and updates nothing.
     """
-    _diversion[:] = [] if take is None else [take]
+    _interceptors[:] = [] if intercept is None else [intercept]
 
 
 def may_notify_after_update(optimizer: object) -> bool:
@@ -127,7 +127,7 @@ def _after_step(optimizer: object, *_: object) -> None:
 @dynamo.hide_from_compiler
 def notify(side: str, optimizer: object, *, closure_follows: bool = False) -> None:
     """Call the listeners of one side."""
-    if _diversion and any(take(side, optimizer) for take in _diversion):
+    if _interceptors and any(intercept(side, optimizer) for intercept in _interceptors):
         return
     # If no closure will call the listeners that wait for one, they are called now.
     closure_listeners = _listeners[_AFTER_CLOSURE] if side == BEFORE_STEP and not closure_follows else ()

@@ -150,13 +150,10 @@ def find_library_call(incident: Incident) -> str | None:
 
 def _has_raised_there(failure: Failure | None) -> bool:
     """Whether the failure's line has raised it. Errors of a device or a peer surface at any line that waits."""
+    if failure is None or not failure.where:
+        return False
     # An ECHO is an error that only reports a lost or absent peer.
-    if (
-        failure is None
-        or not failure.where
-        or failure.code in DEVICE_CODES
-        or root_cause_weight(failure) is Weight.ECHO
-    ):
+    if failure.code in DEVICE_CODES or root_cause_weight(failure) is Weight.ECHO:
         return False
     if not failure.traceback:
         # `noticed` describes an exception that the script had caught, and that need not have ended the rank.

@@ -63,5 +63,8 @@ def saved_view(job: Job) -> SavedStatus | None:
     point = find_resume_point(job)
     if point is not None and point.source is ResumeKind.ZRUN:
         return {"step": point.step, "tier": "disk", "path": point.path}
-    # IGNORED means that the last restart did not read the script's checkpoint.
-    return None if point is None or point.obstacle is Obstacle.IGNORED else script_checkpoint(job)
+    if point is None:
+        return None
+    if point.obstacle is Obstacle.IGNORED:
+        return None  # the last restart did not read the script's checkpoint, so showing it would promise too much
+    return script_checkpoint(job)

@@ -184,7 +184,9 @@ class Follower:
         newest = max(self._files, default=0)
         lines: list[Line] = []
         for attempt in logs_files.attempts(self._folder):
-            if attempt < newest or (attempt > newest and not self._follows_newer):
+            if attempt < newest:
+                continue  # its lines would come after those of a later attempt
+            if attempt > newest and not self._follows_newer:
                 continue
 
             files = self._files.setdefault(attempt, {})

@@ -66,20 +66,22 @@ def _run_init(child: int) -> int:
         for pid, status in reap_children():
             if pid == child:
                 exit_code = status if status >= 0 else 128 - status
-        remaining = [child] if exit_code is None else _programs()
+        remaining = [child] if exit_code is None else _zrun_orphans()
         if exit_code is not None and not remaining:
             return exit_code
 
         received = signal.sigtimedwait({*FORWARDED_SIGNALS, signal.SIGCHLD}, _POLL_S)
         if received is None or received.si_signo == signal.SIGCHLD:
             continue
-        # A terminal's hangup is the exception: the kernel sends it only to the session's leader.
-        if received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP:
+        # A terminal's signals go to the whole foreground group, and must not arrive twice. The exception is its hangup,
+        # which only the session's leader gets.
+        has_reached_group = received.si_code == _SI_KERNEL and received.si_signo != signal.SIGHUP
+        if not has_reached_group:
             for pid in remaining:
                 send(pid, received.si_signo)
 
 
-def _programs() -> list[int]:
+def _zrun_orphans() -> list[int]:
     """List zrun processes that were reparented to us. Each exits by itself and cleans up its own children."""
     from zrun.launch.supervisor.process import children_of
 

@@ -40,9 +40,9 @@ def build_failure(
     # `where` is the script's line, normally from the report. The agent's last stack dump gives another, `worker.where`.
     # That one is used if the report has none, or if the exception is only a related one: a rank that has caught an
     # error in line 40 may be stuck in line 55 by now.
-    uses_stack = bool(related_exception or not report.get("where"))
+    uses_stack_dump = bool(related_exception or not report.get("where"))
     where = report.get("where") or worker.where
-    if uses_stack and worker.where:
+    if uses_stack_dump and worker.where:
         where = worker.where
 
     failure = Failure(
@@ -81,7 +81,7 @@ def build_failure(
         data=report.get("data"),
         epoch=report.get("epoch"),
         boundary=report.get("boundary"),
-        measurements=_measurements(worker, report, uses_stack=uses_stack),
+        measurements=_measurements(worker, report, uses_stack_dump=uses_stack_dump),
         outage=report.get("outage"),
     )
     return _correct_blamed_data(failure, worker, report)
@@ -129,15 +129,15 @@ def _describe_exception(how: str, event: RankEvent) -> str:
     return f"{how} {error}" + (f" ({event['where']})" if event.get("where") else "")
 
 
-def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack: bool) -> Measurements:
+def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack_dump: bool) -> Measurements:
     """Return the report's details for the diagnosis, and add those that the agent knows.
 
     `uses_stack_dump` means that the failure's line comes from the last stack dump, whose details then apply too.
     """
     measurements = report.get("measurements", Measurements()).copy()
-    if uses_stack and worker.library_call:
+    if uses_stack_dump and worker.library_call:
         measurements["inside"] = worker.library_call
-    if uses_stack and worker.working:  # it was computing or using files, and not waiting
+    if uses_stack_dump and worker.working:  # it was computing or using files, and not waiting
         measurements["working"] = True
     if worker.own_timeout is not None:  # as with `init_process_group(timeout=...)`
         measurements["timeout_s"], measurements["timeout_libraries"] = worker.own_timeout
@@ -170,10 +170,12 @@ def _locate_device_error(failure: Failure, announcement: RankEvent | None) -> Fa
     step the rank waits for its GPU, and announces the step's data beforehand. An error there belongs to that step,
     whether the rank has raised or was aborted.
     """
-    if announcement is None or failure.code != ErrorCode.DEVICE_ERROR or failure.step != announcement.get("step"):
+    if announcement is None or failure.code != ErrorCode.DEVICE_ERROR:
         return failure
+    if failure.step != announcement.get("step"):
+        return failure  # the failed step was not the synchronized one
     if failure.phase not in {Phase.FIRST_STEP.label, Phase.STEP.label}:
-        return failure
+        return failure  # an evaluation or a save after the step does not use the announced data
 
     return replace(
         failure,

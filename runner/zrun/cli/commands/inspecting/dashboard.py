@@ -39,9 +39,10 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
 
     # `--all` by itself needs no particular run.
     target = None if all_runs and not job and not coordinator else _select(job, coordinator)
-    # Prefer the live dashboard, unless an option asks for the read-only one. A job's own coordinator still responds for
-    # a few seconds after the job has ended, so for such a job only a standalone one (`target.coordinator`) is asked.
-    if target is not None and not all_runs and port is None and (target.coordinator or not target.has_final_state()):
+    wants_read_only = all_runs or port is not None
+    # A standalone coordinator (`target.coordinator`) always has a live dashboard. A job's own is asked only while the
+    # job is unfinished: it still responds just after the end, but its URL would be dead a few seconds later.
+    if target is not None and not wants_read_only and (target.coordinator or not target.has_final_state()):
         try:
             with target.live_client() as client:
                 print_url(client.address, client.dashboard_login_url)

@@ -148,11 +148,11 @@ def _follow(child: "subprocess.Popen[bytes]", folder: CommandFolder, signals: Si
             continue
         if first_signal is not None:
             folder.request_exit(processes.status_after(first_signal))  # even if the launch has just succeeded
-        # A command that has exited may have left a launcher in the background, whose launch is yet to begin.
-        if folder.requested_exit_status() is not None or (
-            child.returncode is not None and not processes.is_launching()
-        ):
+        if folder.requested_exit_status() is not None:
             return _CommandEnd(child.returncode or 0, signal.SIGTERM)
+        # The command is over once it has exited, unless it has left a `torchrun ... &` whose launch is yet to begin.
+        if child.returncode is not None and not processes.is_launching():
+            return _CommandEnd(child.returncode, signal.SIGTERM)
 
 
 def _is_in_foreground() -> bool:
