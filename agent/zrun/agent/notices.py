@@ -63,6 +63,7 @@ class NoticeReader:
 
 
 def _read_notice(file: Path | None, since: float) -> str:
+    """Return the file's first line, or "" if the file is missing, unreadable or older than the Unix time `since`."""
     with contextlib.suppress(OSError):
         if file is not None and file.stat().st_mtime >= since:
             with file.open(errors="replace") as lines:

@@ -57,7 +57,7 @@ class RunStorage:
             self._folder_in_use = folder  # if a call hangs, `poll` names this folder
             with contextlib.suppress(OSError):  # an error is an answer
                 folder.stat()
-                os.statvfs(folder)  # NFS may answer the former from its cache
+                os.statvfs(folder)  # NFS may answer `stat` from its cache
 
     @contextlib.contextmanager
     def staged(self, target: Path) -> Iterator[Path]:

@@ -9,6 +9,7 @@ import torch
 FILE_BYTES: Final = 4 * 10**9
 """Output is split into files of about this size, of which one is in memory at a time."""
 _READ: Final = "zrun_read"
+"""The attribute in which a placeholder keeps its `read` function."""
 
 
 def defer(shape: Sequence[int], dtype: torch.dtype, read: Callable[[], torch.Tensor]) -> torch.Tensor:

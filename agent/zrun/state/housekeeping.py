@@ -56,7 +56,10 @@ def move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath
     In place, they would be pruned or overwritten, and a mistyped step would cost the run. Raises OSError, or
     CheckpointError without moving anything if the job has no complete checkpoint of `step`.
     """
-    drafts.commit_finished(directory, job)  # otherwise the restore would commit it, and resume from there
+    # A *draft* is a checkpoint that is not committed yet. Commit a finished one now, so that it can be moved too.
+    # Otherwise the restore would commit it, and resume from there.
+    drafts.commit_finished(directory, job)
+    # A checkpoint without a readable manifest could be this job's too.
     job_checkpoints = [
         checkpoint
         for checkpoint in scan(directory, tensors=False)

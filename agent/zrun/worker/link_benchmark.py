@@ -26,6 +26,7 @@ def run_benchmark() -> dict[str, Any]:
     local = int(env.get("LOCAL_WORLD_SIZE") or 1)
     device = _init_group(local)
     nodes = dist.get_world_size() // local
+    # With two nodes of two ranks, the groups are [[0, 1], [2, 3]] within nodes, and [[0, 2], [1, 3]] between them.
     within = [[node * local + local_rank for local_rank in range(local)] for node in range(nodes)]
     between = [[node * local + local_rank for node in range(nodes)] for local_rank in range(local)]
 

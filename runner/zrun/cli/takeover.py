@@ -134,7 +134,9 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
         part.activity = _describe(request.spec)
-        if not (part.is_first or request.spec.nodes_are_srun_tasks):  # the first node says so as it starts the job
+        # The first node announces the launch as it starts the job, and speaks for all tasks of an srun. Any other node
+        # announces it here.
+        if not (part.is_first or request.spec.nodes_are_srun_tasks):
             console.say(f"zrun: {part.activity}")
         if part.is_first and context.launch_warning:
             console.say(f"zrun: warning: {context.launch_warning}", "yellow")
@@ -156,6 +158,7 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
 
 
 def _describe(spec: JobSpec) -> str:
+    # Leave out the `--local-rank` argument, which the launcher has added.
     typed = [word for word in spec.run if word not in RANK_ARGUMENTS]
     shown = console.one_line(shlex.join(typed), 100)
     if spec.torchrun is not None and spec.torchrun.is_stage:
@@ -167,7 +170,7 @@ def _describe(spec: JobSpec) -> str:
 
 
 def _node_id(request: Request, node: rendezvous.Node | None) -> str:
-    """Return this node's name among those of the launch. `request.node_rendezvous` is their rendezvous, or None on one node."""
+    """Return this node's name among those of the launch. A launch on one node has no rendezvous."""
     if request.node_rendezvous is None or node is None or node.hosts_coordinator:
         return FIRST_NODE
     return str(request.node_rendezvous.node_rank or env.get("SLURM_PROCID") or socket.gethostname())

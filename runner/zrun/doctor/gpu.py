@@ -195,7 +195,7 @@ def _judge_session(
         yield _judge_overlap(spec, session)
     if session.ranks and reference is not None:
         yield _judge_resume(session, reference, bool(faults))
-    elif session.error and not faults:
+    elif session.error and not faults:  # with faults, `_judge_faults` reports the failure
         yield CheckResult("resume", Severity.PROBLEM, f"training with Session failed: {session.error}", _NO_HOOKS)
 
 

@@ -128,12 +128,12 @@ def _agrees(before: Value, now: Value, tolerance: float | None, floor: float) ->
     if isinstance(before, list) and isinstance(now, list):
         if not (before and now):
             return None
-        # This tests whether the shorter list is the end of the longer one.
-        if now[-len(before) :] == before[-len(now) :]:  # batches that the script has read and skipped come first
+        # Batches that the script has read and skipped come first, so the shorter list must be the longer one's end.
+        if now[-len(before) :] == before[-len(now) :]:
             return True
         return None if may_be_same_samples(before, now) else False
     if isinstance(before, float) and isinstance(now, float):
-        if tolerance is None or not math.isfinite(before):  # such a value may have been the fault itself
+        if tolerance is None or not math.isfinite(before):  # a NaN or an infinity may have been the fault itself
             return None
         return math.isclose(before, now, rel_tol=tolerance, abs_tol=tolerance * floor)
     return before == now

@@ -29,10 +29,11 @@ _INTEGER_DTYPES: Final = {"I64", "I32", "I16", "I8", "U64", "U32", "U16", "U8", 
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """A stored model's size. `unit_sizes` groups parameters by their first numbered module (`model.layers.0`), if any."""
+    """A stored model's size, in parameters."""
 
     params: int
     unit_sizes: tuple[int, ...]
+    """The size of each numbered module: `model.layers.0`, `model.layers.1` and so on. Empty if none is known."""
     source: str
 
 

@@ -21,7 +21,7 @@ from zrun.spec.job import Plan
 
 @dataclass(frozen=True, slots=True)
 class ModelSize:
-    """A model's size, its alternative wrap policies and, if a loss was given, its counted activations."""
+    """A model's size, its alternative wrap policies and, if a loss was given, its traced activations."""
 
     model: Model
     models_by_wrap: dict[str, Model] = field(default_factory=dict)
@@ -32,8 +32,8 @@ class ModelSize:
 class ModelContext:
     """Where to look for a model's size and how to run the job's code.
 
-    `checkpoints` are the directories of earlier attempts, and `first_step_measurements` their first-step measurements
-    (core/ipc/first_steps.py, plus a `run` key), both newest first. `timeout_s` is the timeout for the job's code.
+    The directories in `checkpoints` and the `first_step_measurements` come from earlier attempts, newest first. A
+    measurement has the keys of core/ipc/first_steps.py, plus `run`.
     """
 
     workdir: str
@@ -78,6 +78,7 @@ def resolve_model_size(plan: Plan, context: ModelContext) -> ModelSize:
 
 
 def _is_callable(model: str | None) -> bool:
+    """Whether `--model` names a function, such as `models:build`, rather than a path."""
     return model is not None and ":" in model and "/" not in model and not model.endswith((".safetensors", ".json"))
 
 

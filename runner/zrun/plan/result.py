@@ -192,9 +192,9 @@ def _ettr(inputs: PlanInputs) -> dict[str, Any] | None:
     # For comparison, the same job at the failure rates that were published for other clusters.
     published = []
     for name, rate in PUBLISHED.items():
-        other_model = replace(failure_model, failure_rate=rate)
-        best_s = ettr.best_interval_s(other_model, at_least_s=shortest_interval_s)
-        expected = ettr.ettr(best_s, other_model)
+        published_failure_model = replace(failure_model, failure_rate=rate)
+        best_s = ettr.best_interval_s(published_failure_model, at_least_s=shortest_interval_s)
+        expected = ettr.ettr(best_s, published_failure_model)
         published.append(
             {"rate": name, "failures_per_1000_node_days": rate, "interval_s": best_s, "expected": expected}
         )

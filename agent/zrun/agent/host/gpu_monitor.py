@@ -88,7 +88,7 @@ class GpuMonitor:
         occupied_gpus: list[int] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_S):
-                while not self.sample.problem:
+                while not self.sample.problem:  # a failed driver gives no readings to wait for
                     await self.refresh()
                     used = self.memory_used()
                     occupied_gpus = [

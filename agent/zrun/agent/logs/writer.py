@@ -1,7 +1,7 @@
 """Writes a rank's JSON log and enforces its size cap by dropping the middle.
 
-With a cap of 120 MB, a log that reaches 80 MB is cut to its first 10 MB, a line that marks the *gap*, and its last 30
-MB. A later cut widens the same gap.
+With a cap of 120 MB, a log that reaches 80 MB is shortened to its first 10 MB, a line that marks the *gap*, and its
+last 30 MB. Shortening it again widens the same gap.
 
 The OffsetFile records the log's size after each append. A restarted agent cuts off anything beyond that size, because
 it will convert the same output again.
@@ -95,7 +95,7 @@ class LogFile:
         if torn_bytes and has_line_start:  # an agent died in the middle of a line
             self._cut_at(self._size - torn_bytes)
 
-        if recorded_size is None:
+        if recorded_size is None:  # a new log, or the copy that `_shorten` has just made
             self._offsets.record_log(*self.identity)
         self._gap = find_gap(self._fd, self._size) if gap is None else gap
         self.newest = max(self.newest, _time_of(last_piece[: len(last_piece) - torn_bytes]))
@@ -123,15 +123,15 @@ class LogFile:
         newline = os.pread(self._fd, LARGEST_PIECE, tail_start).find(b"\n")
         tail_start = tail_start + newline + 1 if newline >= 0 else self._size
         if head_end >= tail_start:
-            return
+            return  # nothing lies between head and tail, as when a small log gets one huge append
 
-        # Adding the earlier gap's bytes gives the offset that the tail would have in the uncut log.
-        note, gap = gap_line(self._line_after_gap(tail_start), head_end, tail_start + self._gap.bytes)
+        # Adding the earlier gap's bytes gives the offset that the tail would have in the whole log.
+        marker_line, gap = gap_line(self._line_after_gap(tail_start), head_end, tail_start + self._gap.bytes)
         temporary.unlink(missing_ok=True)
         into = open_append(temporary)
         try:
             _copy(self._fd, 0, head_end, into)
-            os.write(into, note)
+            os.write(into, marker_line)
             _copy(self._fd, tail_start, self._size, into)
         finally:
             os.close(into)

@@ -54,7 +54,7 @@ class PrologueFiles:
 
     def _on_event(self, event: FileEvent) -> None:
         if threading.get_ident() != self._thread:
-            return
+            return  # another thread, such as an uploader, is not repeating the prologue
         if event.operation is Operation.LOG_OPENED:
             self._mute(event.buffer)
         for path, kind in event.changes():
@@ -64,7 +64,7 @@ class PrologueFiles:
         """Point an open log at /dev/null until `end`."""
         path = path_of(buffer)
         if path is None or Path(os.path.realpath(path)) in self._created:
-            return
+            return  # the file is not the script's, or it is new and so cannot get a line twice
         buffer.flush()
         self._muted.append((buffer, os.dup(buffer.fileno())))
         nowhere = os.open(os.devnull, os.O_WRONLY)
@@ -74,6 +74,7 @@ class PrologueFiles:
     def _before_change(self, path: Path, kind: Kind) -> None:
         if path in self._created or not is_the_scripts(str(path)):
             return
+        # An existing file is earlier work, and so is a folder with anything that this prologue has not created.
         if path.is_file() or (path.is_dir() and any(child not in self._created for child in path.iterdir())):
             self._refuse(RefusalError(f"the start of the epoch runs again, and would replace or delete {path}"))
         # Kind.STATE marks a checkpoint. Even under a new name, it would hold the wrong weights.

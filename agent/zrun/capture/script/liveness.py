@@ -35,6 +35,7 @@ class _LivenessFlow:
     """Works backwards through one scope, and notes what is live before each statement.
 
     Each method takes the variables that are live `after` its statements, and returns those that are live before them.
+    If {loss, step} are live after `loss = model(batch)`, then {model, batch, step} are live before it.
     """
 
     def __init__(self, scope: ast.AST) -> None:
@@ -78,7 +79,7 @@ class _LivenessFlow:
         """Handle any other statement, such as `match`, as if its inner statements could run in any order."""
         inside = [inner for inner in ast.walk(node) if isinstance(inner, ast.stmt) and inner is not node]
         live = reads(node) | after
-        if inside:
+        if inside:  # one of them may be a `break`, a `continue` or a `raise`
             live |= exits.broken | exits.continued | exits.raised
         self.live.update(dict.fromkeys(inside, live))
         return live

@@ -11,7 +11,7 @@ such as its class, and its `content` is what can. A View describes a live value 
     [index]           another node, which is compared in turn
     an atom           must be equal
     a clock reading   need only exist
-    "left"            is left to the script, and not compared
+    "left"            is not compared, because zrun does not restore this value but leaves it to the script
 """
 
 from collections.abc import Mapping
@@ -72,6 +72,7 @@ class GraphComparison:
                 problem = "is something else now"
             if problem:
                 self.differences.append((node["path"], problem))
+        # The check of sharing needs the addresses, which may be incomplete once a value has differed.
         if not self.differences:
             self._compare_sharing()
         return self.differences
@@ -94,8 +95,8 @@ class GraphComparison:
         node = self._graph.nodes[index]
         # Two nodes must not lead to one live object. Texts and closed files are exempt: their identity does not matter.
         is_interchangeable = node["kind"] in {Kind.TEXT, Kind.CLOSED}
-        is_free = is_interchangeable or id(value) not in self._node_indexes
-        if is_free and index not in self._values:
+        is_value_available = is_interchangeable or id(value) not in self._node_indexes
+        if is_value_available and index not in self._values:
             self._values[index] = value
             self._node_indexes[id(value)] = index
             self._queue.append(index)
@@ -201,7 +202,7 @@ class GraphComparison:
                 # At the save, this memory began `offset` bytes into that of the node `owner`.
                 owner, offset = node["within"]
                 if owner not in self._values:
-                    continue
+                    continue  # the walk has not reached the owner, so it has no live address to compare
                 if self._addresses[id(value)] != self._addresses[id(self._values[owner])] + offset:
                     other = self._graph.nodes[owner]["path"]
                     self.differences.append((node["path"], f"no longer shares its memory with {other}"))

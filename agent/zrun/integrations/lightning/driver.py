@@ -135,12 +135,13 @@ class ManagedLoop:
     def run(self, original: Callable[[], Any]) -> Any:
         """Note that the real training follows. A tuner runs the fit loop earlier, for its trials."""
         self._is_real_training = True
+        # The loaded checkpoint has already reached `max_steps`, which is -1 if the script sets none.
         if self._resize.from_checkpoint and 0 < self.trainer.max_steps <= self.trainer.global_step:
             self._move_last_step_early()
         return original()
 
     def _move_last_step_early(self) -> None:
-        """Adapt `max_steps` to the global batch, before Lightning takes a checkpoint at that step for finished.
+        """Adapt `max_steps` to the global batch, before Lightning concludes that the training is finished.
 
         With a smaller global batch than at the save, steps may be left to train.
         """
@@ -151,7 +152,7 @@ class ManagedLoop:
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call after the hooks `on_train_start`."""
         if not (self._is_real_training and self.is_needed):
-            return
+            return  # this is a tuner's trial, or zrun has stepped aside
         if self._pending_resume is None:
             self._begin_without_state()
         else:
@@ -186,7 +187,7 @@ class ManagedLoop:
         The model and the optimizers change at once. The `extras` only keep what they are given, until `_restore_loop`
         and `_return_to_safe_point` apply it.
         """
-        # The adapter has Lightning write a checkpoint on request.
+        # ZrunCallback has Lightning write a checkpoint on request. Without it, a save adapter does so.
         make_adapter = None if self._has_callback else partial(LightningSaves, self.trainer)
         self.managed.start(self._collect, self.trainer.global_step, make_adapter)
 

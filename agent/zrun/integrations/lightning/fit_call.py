@@ -53,13 +53,13 @@ class FitCall:
     loop: "ManagedLoop | None" = None
     """Set if zrun saves its own state of this training."""
     restores_zrun_state: bool = False
-    """zrun restores its own state, so Lightning loads nothing."""
+    """If set, Lightning loads no checkpoint."""
     requested_checkpoint: Any = None
-    """The checkpoint that the script has asked for."""
+    """The `ckpt_path` that the script has passed to `fit`."""
 
 
 _running: dict[int, FitCall] = {}
-"""The calls of `fit` in progress, by the id of the trainer, which scripts may copy or pickle."""
+"""The calls of `fit` in progress, by the trainer's id. A trainer holds none, since scripts may copy or pickle it."""
 
 
 def install(patches: Patches, _rank: RankContext) -> None:

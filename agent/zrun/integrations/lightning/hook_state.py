@@ -13,6 +13,7 @@ from zrun.state.attributes.attribute_state import AttributeState, LoadedAttribut
 from zrun.state.attributes.attributes import SELF, Attributes, by_class
 
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
+"""The attributes in which a ModelCheckpoint tracks its latest save. Its `state_dict()` omits them."""
 _LIGHTNINGS_OWN: Final = frozenset(
     f"trainer.{name}"
     for name in ("fit_loop", "validate_loop", "test_loop", "predict_loop", "_train_start_time", "_last_val_time")
@@ -72,8 +73,8 @@ class HookState:
 
     def state_dict(self) -> dict[str, Any]:
         counters = {
-            name: {key: vars(saver)[key] for key in _CHECKPOINT_COUNTERS if key in vars(saver)}
-            for name, saver in self._model_checkpoints().items()
+            name: {key: vars(callback)[key] for key in _CHECKPOINT_COUNTERS if key in vars(callback)}
+            for name, callback in self._model_checkpoints().items()
         }
         return {"counters": counters}
 
@@ -93,12 +94,12 @@ class HookState:
         # AttributeState has loaded one record for each attribute, and `apply` below puts them into the objects. The
         # name SELF stands for an object's state_dict(): {"ModelCheckpoint.self": {"state": {"best_model_path": ...}}}.
         records = self.attribute_state.pending_records
-        for name, saver in self._model_checkpoints().items():
+        for name, callback in self._model_checkpoints().items():
             record = records.get(f"{name}.{SELF}", {})
             if "state" in record:
                 # The paths in this state may be in an earlier attempt's folder.
-                record["state"] = moved_folder.carry_over(self._trainer, saver, record["state"])
-                vars(saver).update(self._saved["counters"].get(name, {}))
+                record["state"] = moved_folder.carry_over(self._trainer, callback, record["state"])
+                vars(callback).update(self._saved["counters"].get(name, {}))
         self.attribute_state.apply(final=final, quiet=finished)
 
     def _convert_old_format(self) -> None:

@@ -59,6 +59,7 @@ class ModelChanges:
                 name: flag for name, flag in flags[key].items() if flag != self._initial_flags[key].get(name)
             }
         if self._has_ddp_replicas:
+            # A parameter stays listed if it is frozen again, because the ranks' values may still differ.
             self._unfrozen_names |= {name for name, flag in changes["requires_grad"].items() if flag}
         changes["parameters"] = {
             name: (parameter.detach(), [optimizer.state.get(parameter) for optimizer in self._optimizers])

@@ -3,8 +3,8 @@
 Many scripts resume from the checkpoint with the highest number. If a kill has left checkpoint-200 half written, they
 would fail on it at every restart. Once it is out of the way, they load checkpoint-100.
 
-A `Save` is all the `files` that the ranks wrote between two steps, and the `created_folders` that they made. `state_files` are
-those with training state, and `created_paths` those that did not exist before.
+A `Save` is all the files that the ranks wrote between two steps, and the folders that they created. Its `state_files`
+are those with training state, such as model.pt.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ def without_whole_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
     """
     checkpoint = without_trailing_files(save, saves)
     if not checkpoint.state_files or not is_complete(checkpoint, saves):
-        return save
+        return save  # no part of it is a whole checkpoint, so all of it has to go
 
     files = {path: kind for path, kind in save.files.items() if path not in checkpoint.files}
     needed_folders = {folder for path in checkpoint.state_files for folder in path.parents}

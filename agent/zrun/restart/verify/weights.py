@@ -30,9 +30,10 @@ class Weights:
         self.optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         """The optimizers that have stepped, each with the number of its latest step() among the calls of all."""
         self.round_start_call = 0
-        """The previous call of the optimizer that has stepped last. Those that have stepped since are still in use.
+        """An optimizer is still in use if it has made the step() call of this number, or a later one.
 
-        If the optimizers A, B and A make the calls 7 to 9, it is 7.
+        If the optimizers A, B and A make the calls 7 to 9, it is 7, where A's latest round began. An optimizer that
+        has not stepped in that whole round belongs to an earlier stage of the training.
         """
         self._rank = rank
         self._model: Callable[[], Any] | None = None
@@ -47,7 +48,6 @@ class Weights:
         self.optimizers.clear()
 
     def trained_parameters(self) -> Tensors:
-        """Return the parameters that are being trained."""
         if self.model is None:
             return self._parameters()
         return live_objects.weights_of(_index(self.model), trained_only=True)
@@ -57,7 +57,7 @@ class Weights:
         return [optimizer for optimizer, last_call in self.optimizers.items() if last_call >= self.round_start_call]
 
     def engines(self) -> list[Any]:
-        """Return the model's engines that own an optimizer."""
+        """Return the model's engines, such as DeepSpeed's, that own an optimizer."""
         adapters = () if self.model is None else _index(self.model).adapters.values()
         return [adapter.engine for adapter in adapters if adapter.optimizer() is not None]
 
@@ -127,7 +127,7 @@ class Weights:
         if (model := self.model) is None:
             return False
         index = _index(model)
-        # `adapters` describes the model's engines, such as DeepSpeed. `ddp_synced_parameters` names the parameters DDP keeps equal.
+        # Each engine has an adapter. With several ranks, only the parameters that DDP keeps equal are surely whole.
         return not index.adapters and (self._rank.world_size == 1 or index.ddp_synced_parameters.issuperset(names))
 
     def repair(self, tensors: Tensors) -> None:

@@ -98,7 +98,7 @@ class Scan(Walker):
 
         self._roots: dict[str, _Root] = {}
         self._ownership = Ownership("")
-        """The ownership of the value that is being fingerprinted, which Walker does not pass to the overrides."""
+        """Set by `_add_attribute` for `of_object` and `of_tensor`, to which Walker passes only the value."""
         for component, model in self.models.items():
             self._add_model(component, model)
         self._add_other_roots(others, loader_parts)
@@ -200,6 +200,8 @@ class Scan(Walker):
         is_root = node.holder is None
         if isinstance(owner, partial):
             return members_of(owner)
+        # Below a root, the walk stops when its budget is used up, at an object that is saved anyway, such as
+        # `self.optimizer`, and at an opaque one. The attributes of such an object get no entries here.
         is_entered = is_root or (node.budget and id(owner) not in self._saved_ids and is_transparent(owner))
         if not is_entered:
             return None
@@ -219,7 +221,10 @@ class Scan(Walker):
         return members
 
     def budget_inside(self, node: Found) -> int:
-        """Return how many values may be examined inside an object. The budget shrinks with the depth."""
+        """Return how many values may be examined inside an object. The budget shrinks with the depth.
+
+        It does not shrink in a Dataset or a `partial`, which often only wrap another, as `Subset(dataset)` does.
+        """
         keeps_budget = node.holder is None or isinstance(node.value, (Dataset, partial))
         return node.budget if keeps_budget else node.budget // 4
 
@@ -228,6 +233,7 @@ class Scan(Walker):
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:
         if is_transparent(value) and not isinstance(value, partial):
             return type(value)  # its attributes get entries of their own
+        # A random generator matters only if nothing else takes care of it: the loader's are seeded, and some are saved.
         is_unsaved_generator = (
             is_random_generator(value) and not self._ownership.in_loader and id(value) not in self._saved_ids
         )
@@ -242,7 +248,7 @@ class Scan(Walker):
         if tensor.grad_fn is not None or (not self._ownership.in_loader and _storage(tensor) in self._saved_storages):
             return None  # computed anew by each step, or a view of a tensor that is saved
         if is_dense(tensor) and tensor.is_cpu:
-            # A sample misses a sparse update of a large tensor; the version counter sees it.
+            # The digest covers only some elements of a large tensor. The version counter shows a change of the others.
             return tensor.shape, sampled_digest(tensor), version_of(tensor) if tensor.numel() > self.budget else 0
         return _identity(tensor)
 
@@ -262,7 +268,7 @@ class Scan(Walker):
 
 
 def label_of(component: str) -> str:
-    """A component as the script named it."""
+    """Return a component's name as the script gave it, such as `ema` for `extra:ema`."""
     return component.removeprefix("extra:").replace("/inner:", ".")
 
 

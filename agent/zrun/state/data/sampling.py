@@ -54,7 +54,8 @@ class SeededDataset:
             unseeded_batches = [self._collate(self._read(keys, seeded=False)) for keys in micro_batches]
             if self._seeders is None:
                 self._seeders = find_seeders(self._dataset, self._collate)
-            # If the global generators give the numbers that follow a reset, the read has not used them.
+            # If the global generators give the numbers that follow a reset, the read has not used them. There is no
+            # such test for the dataset's own generators, such as `self.rng`, so having any means seeding.
             if not self._seeders and _draw() == undisturbed_draws:
                 return unseeded_batches
             self._needs_seeding = True

@@ -39,7 +39,7 @@ class EpochDatasets:
         self._names = [type(loader.dataset).__name__ for loader in loaders]
         self._start: list[str | None] | None = None
         self.are_changing = False
-        """The last survey has found changes, so each read needs `before_read`."""
+        """The last `collect_changes` has found some, so each read needs `before_read`."""
         self.recent_changes: deque[list[Changes | None] | None] = deque(maxlen=reads)
         """EpochReader appends to this at each read: the result of `before_read`, or None if it has not called that."""
 
@@ -122,4 +122,4 @@ class EpochDatasets:
         moment = saved["recent"][-reads_left] if reads_left else saved["now"]
         for dataset, packed in zip(self._datasets, moment, strict=False):
             self._guard.wrap(dataset.update)(packed)
-        self.collect_changes()
+        self.collect_changes()  # updates `are_changing`

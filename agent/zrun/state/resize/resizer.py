@@ -96,8 +96,7 @@ class Resizer:
 
     def begin(self, loaders: Sequence[Any], planned_steps: int | None) -> None:
         """Adapt the order and the schedules. `planned_steps` is the training's length as the script computes it."""
-        # `protection` is the rank's report of what a restart could rely on. Add whether the data can be resumed only
-        # with the same ranks, and mark the report for sending.
+        # The rank reports what a restart could rely on. Add whether its data can be resumed only with the same ranks.
         protection = training_of(self._rank).protection_reporter
         protection.has_split_stream = any(map(dealing.needs_same_ranks, loaders))
         protection.is_due = True
@@ -124,7 +123,7 @@ class Resizer:
         """Move a schedule that counts steps to the new planned step. A schedule that counts epochs stays."""
         # `count` is how often the scheduler has been stepped. A count of 3, in epoch 3 and at step 300, must be epochs.
         counts_epochs = schedule.count <= saved.epoch + 1 and schedule.count < saved.planned_step
-        if counts_epochs or not saved.planned_step:
+        if counts_epochs or not saved.planned_step:  # at step 0, there is nothing to move
             return
 
         # Say that the count is 25 at step 100, because the script steps its scheduler every fourth time. If the new
@@ -158,6 +157,7 @@ class Resizer:
 
         if old.global_batch != new.global_batch and self._rank.rank == 0:
             message = f"the global batch changes from {old.global_batch} to {new.global_batch} {unit}"
+            # A place in the epoch is worth naming only in mid-epoch, and only if the order of samples is the same.
             if saved.samples and self.keeps_order and not saved.ends_epoch:
                 message += f"; epoch {saved.epoch} continues after {position.samples} of its {unit}"
                 if position.samples < saved.samples:
@@ -211,7 +211,10 @@ def _find_schedules(schedulers: Iterable[Any]) -> list[Schedule]:
     schedules: list[Schedule] = []
     for outer in schedulers:
         scheduler = getattr(outer, "scheduler", outer)  # Accelerate's wrapper
+        # torch's schedulers keep their count in `last_epoch`, and DeepSpeed's in `last_batch_iteration`.
         has_count = hasattr(scheduler, "last_epoch") or hasattr(scheduler, "last_batch_iteration")
+        # A subclass of LambdaLR with its own `get_lr` may not go by its lambdas, so it is treated like any other
+        # scheduler. ReduceLROnPlateau is left out, because it follows a metric rather than its count.
         if isinstance(scheduler, LambdaLR) and type(scheduler).get_lr is LambdaLR.get_lr:
             schedules.append(LambdaSchedule(scheduler))
         elif has_count and hasattr(scheduler, "optimizer") and not isinstance(scheduler, ReduceLROnPlateau):

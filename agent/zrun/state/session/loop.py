@@ -174,6 +174,7 @@ class Loop:
 
         if restored is not None:
             self.step = restored.step
+            # A script that gives the Session no data reads it by itself, so zrun cannot tell where it continues.
             context.data_position_unknown = self.feeder.source is None and restored.step > 0
         self.run_state.restore(restored)
         self.feeder.seek(restored)
@@ -279,7 +280,7 @@ class Loop:
         """
         epoch = share.batch_id.epoch
         if first_position is not None:
-            # The epoch is whole unless the loop has resumed in its middle.
+            # Epoch 2 is whole if the loop began at (2, 0) or at the end of epoch 1, but not if it resumed at (2, 5).
             self._data.begin_epoch(self.step, is_whole=first_position <= (epoch, 0))
         elif self.share is not None and self.share.batch_id.epoch != epoch:
             self._data.begin_epoch(self.step)
@@ -334,9 +335,10 @@ class Loop:
             self.saver.save_again()
 
     def report(self, metrics: dict[str, Any]) -> None:
+        # Metrics are for the agent and the loss monitor. A script that runs without zrun may have neither.
         if self.context.heartbeat is not None or self._losses.active:
             self._reports.submit(self.step, metrics)
-            if self.stage is not Stage.LOOPING:
+            if self.stage is not Stage.LOOPING:  # outside the loop, no end of a step publishes them
                 self._reports.flush(wait=True)
 
     def _publish_metrics(self, step: int, values: dict[str, Any]) -> None:
@@ -405,5 +407,6 @@ class Loop:
         if self.saver.save_due and not self.saver.accumulating and self.rank == 0:
             self.context.warn("the loop ended before the requested save; after a `break`, call run.save() again")
         self._flush_computed_reports()
+        # In mid-step, the script may have raised, so a save in progress gets only a short time to finish.
         self.saver.leave(wait=not self.in_step)
         self._audit.close(failed=True)

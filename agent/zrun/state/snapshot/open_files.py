@@ -47,7 +47,7 @@ def read_header(file: OpenFile, name: str, seal: str) -> SlotHeader:
     header_end = max(0, file.bytes - SEAL.size)
     # The padding lets even a truncated file be unpacked. Its digest then does not match.
     _, header_start, _, digest = SEAL.unpack(read_range(file, header_end, header_end + SEAL.size).ljust(SEAL.size))
-    # The offset in any other trailer cannot be trusted, so nothing is read, and `_verified` raises.
+    # Read the header only if the trailer is the expected one. Otherwise the text is empty, and `_verified` raises.
     text = read_range(file, header_start, header_end) if digest.hex() == seal and header_start <= header_end else b""
     return cast("SlotHeader", json.loads(_verified(text, name, seal)))
 

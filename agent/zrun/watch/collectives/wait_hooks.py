@@ -22,7 +22,7 @@ _WAIT_EVENT: Final = "cuda.Stream.wait_event"
 
 
 class WaitHooks:
-    """Tells the sample where each wait begins and ends. `run_guarded` keeps an action's errors from the script."""
+    """Tells `sample` where each wait begins and ends. `run_guarded` keeps an action's errors from the script."""
 
     def __init__(self, patches: Patches, sample: WaitSample, run_guarded: Callable[[Callable[[], None]], None]) -> None:
         self._patches = patches
@@ -55,6 +55,7 @@ class WaitHooks:
             self._end_wait()
 
     def _begin_wait(self) -> None:
+        """One timed call may make another, so only the outermost records its start and its end."""
         self._sample.open_waits += 1
         if self._sample.open_waits == 1:
             self._run_guarded(self._sample.record_event)
@@ -93,8 +94,11 @@ class _FinalCallback:
     def attach(self, hooks: Patches, roots: Any) -> None:
         """`roots` are the tensors to differentiate, usually just the loss."""
         root = getattr(roots[0], "grad_fn", None) if roots else None
-        compiled = getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "compiled_autograd_enabled", False)
-        if root is not None and not compiled:
+        uses_compiled_autograd = getattr(
+            sys.modules.get("torch._dynamo.compiled_autograd"), "compiled_autograd_enabled", False
+        )
+        # The backward pass of a leaf tensor, or under compiled autograd, gets no hook. Its final wait is not timed.
+        if root is not None and not uses_compiled_autograd:
             hooks.register("autograd.graph.Node.register_prehook", root, self._queue)
 
     def _queue(self, _gradients: object) -> None:

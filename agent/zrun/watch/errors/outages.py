@@ -121,6 +121,7 @@ def _judge_chain(chain: list[ExceptionFacts]) -> Outage | None:
 
 
 def _judge(facts: ExceptionFacts) -> Outage | None:
+    # A network error that names a file comes from a network file system, such as NFS.
     if facts.errno in STORAGE_ERRNOS or (facts.errno in _NETWORK_ERRNOS and facts.names_file):
         return Outage.STORAGE
     if _PIPE in facts.types or any(part in facts.raised_in for part in _PEER_CODE):

@@ -20,7 +20,7 @@ _REMOTE_TRACEBACK: Final = re.compile(
 )
 """torch's formats for errors in a DataLoader worker and in an mp.spawn process."""
 _HEADER: Final = "Traceback (most recent call last):\n"
-"""A cause that was never raised is printed without it."""
+"""The first line of a traceback. Python omits it for a cause that was created but never raised."""
 _FRAME: Final = re.compile(r'^ +File "(.+)", line (\d+)', re.MULTILINE)
 _CHAIN_SEPARATOR: Final = re.compile(r"\n(?:The above|During handling of the above) exception[^\n]+:\n\n(?=Traceback )")
 """Separates chained tracebacks. A traceback quoted in a message is not part of the chain."""

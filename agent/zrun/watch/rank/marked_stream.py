@@ -30,7 +30,7 @@ class MarkedStream:
     def __init__(self, descriptor: int, identity: tuple[int, int] | None, slot: mmap.mmap | None = None) -> None:
         self.descriptor = descriptor
         self.identity = identity
-        """The channel's device and inode. If the descriptor has others, the script has redirected it."""
+        """The channel's device and inode. If the descriptor leads to another file, the script has redirected it."""
         self._slot = slot
         self._written_at = 0
         """The pipe's modification time after the last marker."""

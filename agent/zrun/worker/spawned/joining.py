@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from zrun.worker.spawned.script_member import ScriptMembership
 
 _MAX_READS: Final = 2000
+"""How many files are remembered before the process joins. A checkpoint that it reads after so many goes unnoticed."""
 
 
 class _Process:

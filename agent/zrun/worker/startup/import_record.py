@@ -111,6 +111,7 @@ class ProcessState:
         user_packages = sorted(filter(own_modules.is_user_package, loaded))
         packages = sorted(loaded.difference(user_packages))
         finders = sorted({type(finder).__qualname__ for finder in sys.meta_path if not is_standard(finder.__module__)})
+        # A script blocks an import with `sys.modules["tensorflow"] = None`.
         blocked = sorted(name for name, value in modules.items() if value is None)
 
         path = [str(entry) for entry in sys.path if entry != self._script_dir]
@@ -122,7 +123,7 @@ def is_standard(name: str) -> bool:
     """Whether the module belongs to Python or zrun."""
     package = name.partition(".")[0]
     if package in sys.stdlib_module_names:
-        return package not in own_modules.shadowed
+        return package not in own_modules.shadowed  # as by the user's own `types.py`
     return package in {"zrun", "__main__", "__mp_main__"} or package.startswith("_sysconfigdata")
 
 
@@ -212,10 +213,12 @@ class ImportRecorder:
         """Replace the file without an fsync, which would stall the thread."""
         imports = []
         for outermost, nested in self._imports[:]:
-            # A standby must get neither a secret nor the user's code, so the record ends before such an import.
+            # A standby must get no secret, and must not import a library that in turn imports the user's code. The
+            # record ends before such an import, so the restarted script does that one and all later ones itself.
             has_secret = without_secrets(outermost.variables) != outermost.variables
             if has_secret or any(map(own_modules.is_user_module, nested[:])):
                 break
+            # The user's own module is merely skipped. The libraries that it imports count as outermost ones.
             if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(outermost.package):
                 imports.append(outermost)
 

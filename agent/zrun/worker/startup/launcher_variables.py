@@ -5,7 +5,7 @@ options, and anew for each attempt, so `apply` corrects the values.
 
 A worker of `mp.spawn` is different. Under `python train.py`, it would inherit a variable such as MASTER_PORT only if
 the script had set it. Comparing values cannot tell that, since the script may set the port that zrun has chosen. So
-`install` follows the script's assignments, `as_under_python` lists the changes for a worker, which calls `adopt`.
+`install` follows the script's assignments. `as_under_python` turns them into changes, which a worker passes to `adopt`.
 
 The module also remembers where zrun's rendezvous store is, which own_store.py needs once the variables have changed.
 """

@@ -19,6 +19,7 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 
 _PARAMETERS: Final = ("backend", "init_method", "timeout", "world_size", "rank")
+"""The first parameters of `init_process_group`, in order."""
 
 
 class LauncherPerRankError(ZrunError):
@@ -39,7 +40,7 @@ def is_further_rank() -> bool:
 
 
 def leads_group(rank: object, world_size: object) -> bool:
-    """Return whether a process is the first of several. The values may be numbers or those of variables."""
+    """Return whether a process is the first of several. The values may be numbers, or strings from the environment."""
     return str(rank) == "0" and str(world_size).isdecimal() and int(str(world_size)) > 1
 
 
@@ -49,11 +50,11 @@ def watch(worker: RankContext, report: Callable[[BaseException], None]) -> None:
     def init_process_group(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         arguments = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
         # torch reads RANK and WORLD_SIZE for the arguments that are left at -1.
-        place = [
+        rank_and_world_size = [
             env.get(name.upper()) if arguments.get(name, -1) == -1 else arguments[name]
             for name in ("rank", "world_size")
         ]
-        if not leads_group(*place):
+        if not leads_group(*rank_and_world_size):
             return original(*args, **kwargs)
 
         error = LauncherPerRankError()

@@ -85,7 +85,7 @@ class RankLines:
         for incident in incidents:
             rank = incident["rank"]
             attempt = incident["attempt"] or self._attempt
-            # A suspicion is a hang that is not confirmed, so its rank has not failed.
+            # Skip an incident that names no rank, a hang that is only suspected, and a failure that was handled before.
             if rank is None or incident["suspicion"] or (attempt, rank) in self._shown_failures:
                 continue
             self._shown_failures.add((attempt, rank))

@@ -53,4 +53,5 @@ def install(app: "FastAPI") -> None:
 
 
 def _sanitize(part: Any) -> str:
+    """Shorten a field name that the client has sent, and replace the characters that UTF-8 cannot encode."""
     return str(part)[:80].encode("utf-8", "replace").decode()

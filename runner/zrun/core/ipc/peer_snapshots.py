@@ -109,9 +109,9 @@ class MessageCodec:
         text = json.dumps(value, separators=(",", ":")).encode()
         return MESSAGE_HEADER.pack(len(text), self._next_hmac(text)) + text
 
-    def decode(self, proof: bytes, text: bytes) -> dict[str, Any] | None:
+    def decode(self, received_hmac: bytes, text: bytes) -> dict[str, Any] | None:
         """Decode the next message. Return None if it fails authentication."""
-        if not hmac.compare_digest(self._next_hmac(text), proof):
+        if not hmac.compare_digest(self._next_hmac(text), received_hmac):
             return None
         value = json.loads(text)
         return value if isinstance(value, dict) else None
@@ -183,10 +183,10 @@ class PeerMemory:
 
     def _ask(self, question: dict[str, Any]) -> dict[str, Any]:
         self._socket.sendall(self._codec.encode(question))
-        length, proof = MESSAGE_HEADER.unpack(self._receive_exactly(MESSAGE_HEADER.size))
+        length, received_hmac = MESSAGE_HEADER.unpack(self._receive_exactly(MESSAGE_HEADER.size))
         if length > MAX_MESSAGE_BYTES:
             raise PeerMemoryError(f"{self._where} sent an invalid response")
-        answer = self._codec.decode(proof, self._receive_exactly(length))
+        answer = self._codec.decode(received_hmac, self._receive_exactly(length))
         if answer is None or "error" in answer:
             raise PeerMemoryError(
                 f"{self._where}: {answer['error'] if answer else 'the response failed authentication'}"
@@ -214,7 +214,6 @@ class PeerFile:
         self._name = name
         self.bytes = memory.size(name)
         self.preferred_read_size = _BLOCK
-        """The preferred size of a read."""
 
     def read_into(self, view: memoryview, at: int) -> int:
         return self._memory.read_into(self._name, view, at)

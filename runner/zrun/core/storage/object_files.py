@@ -35,7 +35,6 @@ class ObjectFile:
         self.bytes = size
         self._fetch = fetch
         self.preferred_read_size = WINDOW
-        """The size in which callers should read."""
         self._windows: OrderedDict[int, bytes] = OrderedDict()
         """The cached pieces of WINDOW bytes, by their offset, the least recently used first."""
         self._lock = threading.Lock()

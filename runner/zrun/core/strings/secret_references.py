@@ -23,6 +23,7 @@ def has_reference(text: str) -> bool:
 
 def replace_secrets_with_references(text: str, secrets: Mapping[str, str]) -> str:
     """Replace each value of `secrets`, longest first. The references that `text` already has stay as they are."""
+    # A very short value, such as "1", stays in the text: replacing it everywhere would garble more than it hides.
     references = {value: reference_to(name) for name, value in secrets.items() if len(value) >= SHORTEST}
     if not references:
         return text

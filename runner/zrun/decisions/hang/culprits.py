@@ -1,7 +1,6 @@
 """Splits the ranks of a stalled job into the culprits and the ranks that only wait for them.
 
-A rank's `row` is its latest heartbeat, in which `collectives_entered` counts the collectives that it has entered. Say that rank 0
-is `inside` all_reduce #17. The diagnosis then depends on rank 1:
+A rank's `row` is its latest heartbeat. Say that rank 0 is in all_reduce #17. The diagnosis then depends on rank 1:
 
     rank 1                  kind                     culprits
     has left #16            not-arrived              rank 1
@@ -26,25 +25,24 @@ from zrun.decisions.hang.wait_graph import find_wait_cause
 
 def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Split the live ranks into culprits and those that wait for them, by the best evidence that there is."""
-    # The wait graph follows who waits for whom across process groups. It needs every rank to have its collectives
-    # `recorded`, and to have reported its `group_positions`, which are its positions in its groups.
+    # The wait graph follows who waits for whom across process groups. It needs every rank to record its collectives,
+    # and to have reported its position in each group.
     recorded = all(observed.records_collectives for observed in live_ranks)
     cause = None
     if recorded and all(observed.group_positions for observed in live_ranks):
         cause = find_wait_cause({observed.rank: observed.group_positions for observed in live_ranks})
 
-    # If ranks are in a send or receive, use the graph's answer only if it blames none of them.
+    # A rank in a send or receive may itself be waiting. So such a stall has rules of its own if the graph has no
+    # answer, or blames one of those ranks.
     point_to_point_ranks = {observed.rank for observed in live_ranks if observed.in_point_to_point}
     if recorded and point_to_point_ranks and (cause is None or point_to_point_ranks.intersection(cause.culprits)):
         return _diagnose_point_to_point(live_ranks)
     if cause is not None:
         culprits = [observed for observed in live_ranks if observed.rank in cause.culprits]
-        diagnosis = Diagnosis.with_others_waiting(
-            live_ranks, cause.kind, culprits, cause.because
-        )  # all the others wait
+        diagnosis = Diagnosis.with_others_waiting(live_ranks, cause.kind, culprits, cause.because)
         return replace(diagnosis, certain=cause.certain, one_rank_per_side=cause.one_rank_per_side)
 
-    # Ranks that take steps without any collective wait for nobody, so blame those that are `is_past_timeout` their time limit.
+    # Ranks that take steps without any collective wait for nobody, so blame those that are past their timeout.
     are_independent = recorded and all(
         observed.row.step and not observed.row.collectives_entered for observed in live_ranks
     )
@@ -106,5 +104,6 @@ def _classify_uniform_stall(live_ranks: Sequence[ObservedRank], inside: bool) ->
     """Return the kind of a stall in which no rank lags. With `inside`, all ranks are in a collective."""
     if inside:
         ops = {observed.row.coll_op for observed in live_ranks}
+        # Different operations are a mismatch, unless one is a send or receive, whose two sides always differ.
         return "mismatched" if len(ops) > 1 and not ops & POINT_TO_POINT else "stalled-in-collective"
     return "all-in-loader" if all(RowFlag.IN_LOADER in observed.row.flags for observed in live_ranks) else "all-stuck"

@@ -2,7 +2,7 @@
 
 The input is a rank's `row`, its latest heartbeat. That includes the process's `state` as `ps` shows it: T is stopped by
 a signal, and D is uninterruptible sleep. The output is an `ObservedRank`. If steps may take 30 s and the rank has been
-stuck for 40 s, its `no_progress_s` is 40, and it is `is_past_timeout` its `limit`.
+stuck for 40 s, its `no_progress_s` is 40, its `limit` is 30 s, and so `is_past_timeout` holds.
 """
 
 import math
@@ -42,7 +42,9 @@ class RankHistory:
     """When its timer last started over, as after a suspension. No stall counts from before then."""
     finished_at: float = math.inf
     files_moved_at: float = -math.inf
+    """When it last read or wrote files."""
     active_at: float = -math.inf
+    """When it last showed any sign of work, such as CPU use or output."""
     custom_phase_name: str = ""
     rate: CollectiveRate = field(default_factory=CollectiveRate)
     """How often the rank enters collectives, which gives a limit for a loop that shows no steps."""
@@ -73,7 +75,7 @@ class RankObserver:
     def update_history(self, rows: Mapping[int, RankRow], now: float) -> None:
         for rank, row in rows.items():
             history = self.histories.setdefault(rank, RankHistory())
-            if history.stopped and row.state != "T":
+            if history.stopped and row.state != "T":  # it has been continued, as by SIGCONT
                 history.timer_restarted_at = now
             history.stopped = row.state == "T"
             if RowFlag.IO_MOVING in row.flags:
@@ -102,7 +104,7 @@ class RankObserver:
             if row.step > max(history.step, history.first_step, self.debugged_step + 1):
                 steps_since_first = max(steps_since_first, row.step - history.first_step)
                 longest_step_s = max(longest_step_s, row.step_s)
-                # The limit must also cover the quiet time seen at the previous check, unless that may be a hang.
+                # The limit must also cover the pause seen at the previous check, unless that may be a hang.
                 if history.phase is Phase.STEP and not has_suspicion:
                     longest_step_s = max(longest_step_s, history.no_progress_s)
             history.step = row.step
@@ -130,19 +132,18 @@ class RankObserver:
         standings: Sequence[GroupPosition],
         stages: Sequence[int],
     ) -> ObservedRank:
-        """Return the rank with its quiet time and its limit, and record that time and any work in its history.
+        """Return the rank with its time without progress and its limit. Note that time and any work in its history.
 
         Entering or leaving a collective counts as progress. The keyword arguments are fields of the result.
         """
         history = self.histories[row.rank]
-        quiet = row.progress_age_s
-        if (
-            RowFlag.RECORDER in row.flags and row.collectives_entered
-        ):  # collectives are recorded, and it has entered one
-            quiet = min(quiet, row.coll_age_s)
-        history.no_progress_s = min(quiet, now - history.timer_restarted_at)
+        progress_age_s = row.progress_age_s
+        if RowFlag.RECORDER in row.flags and row.collectives_entered:  # otherwise no collective is on record
+            progress_age_s = min(progress_age_s, row.coll_age_s)
+        history.no_progress_s = min(progress_age_s, now - history.timer_restarted_at)
 
-        computes = row.cpu_cores_used >= _WORKING_CPU and quiet >= _CPU_WINDOW_S
+        computes = row.cpu_cores_used >= _WORKING_CPU and progress_age_s >= _CPU_WINDOW_S
+        # While the device is stalled, nothing counts as work, because a host that waits for its GPU may spin.
         if RowFlag.DEVICE_STALLED not in row.flags and (computes or row.state == "D" or RowFlag.ACTIVE in row.flags):
             history.active_at = now
 
@@ -160,7 +161,7 @@ class RankObserver:
 
     def adjust_limits(self, live_ranks: list[ObservedRank], now: float, *, others_ended: bool) -> list[ObservedRank]:
         """Replace the phase's limit where it does not fit: in a loop that shows no steps, and after the training."""
-        if any(observed.is_in_collective for observed in live_ranks):  # some rank is inside a collective
+        if any(observed.is_in_collective for observed in live_ranks):  # that rank may be waiting for the others
             live_ranks = [
                 observed if observed.row.step else self._with_stepless_limit(observed, now) for observed in live_ranks
             ]

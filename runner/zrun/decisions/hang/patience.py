@@ -42,7 +42,7 @@ def patience_s(job: Job, *, own_code: bool = False) -> float:
     if (explicit := _explicit_s(job)) is not None:
         return explicit
     learned = 3.0 * job.longest_pause_s
-    if job.policy < Policy.V2 and job.pauses >= 2:
+    if job.policy < Policy.V2 and job.pauses >= 2:  # that version dropped the 30 s after two recovered pauses
         return learned
     least = NCCL_TIMEOUT_S if own_code else PATIENCE_S
     return max(least, learned)

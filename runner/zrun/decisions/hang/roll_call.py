@@ -1,7 +1,7 @@
 """Puts the diagnosis of a stall into one line, the *roll call*: `3 of 4 ranks in all_reduce #17; rank 2 missing`.
 
-A rank's `row` is its latest heartbeat, in which `collectives_entered` counts the collectives that it has entered. `is_in_meeting` says
-that it is in one of zrun's own exchanges among all ranks, and not in a collective of the script.
+A rank's `row` is its latest heartbeat. A *meeting* is one of zrun's own exchanges among all ranks, as opposed to a
+collective of the script.
 """
 
 from collections import Counter
@@ -16,7 +16,7 @@ from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.timeouts import Limit
 
 BUSY_CPU: Final = 0.8
-"""The cores from which a rank is described as busy, even if its main thread is not running."""
+"""A rank that uses this many cores is described as busy, even if its main thread is not running."""
 _MAX_LISTED_RANKS: Final = 4
 """The maximum number of ranks to describe individually."""
 
@@ -32,30 +32,30 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
     if len(culprits) == total:
         who_or_all = f"all {total} ranks" if total > 1 else "the only rank"
 
-    place = collective_of(diagnosis)
+    collective = collective_of(diagnosis)
     duration = f"{min(observed.no_progress_s for observed in culprits):.1f} s"
     details = format_details(culprits)
     first_details = format_details(culprits[:1])  # for the kinds in which all culprits are in the same situation
 
     match diagnosis.kind:
-        case "not-arrived" if place:
+        case "not-arrived" if collective:
             verb = "in" if any(observed.awaits_peers_or_device for observed in waiting) else "past the entry of"
-            return f"{others} {verb} {place}; {who} missing{details}"
+            return f"{others} {verb} {collective}; {who} missing{details}"
         case "not-arrived" | "behind" if waiting and all(observed.row.is_in_meeting for observed in waiting):
             return f"{others} waiting; {who} missing{details}"
-        case "behind" if place and culprits[0].is_in_collective and RowFlag.GIL_HELD in culprits[0].row.flags:
+        case "behind" if collective and culprits[0].is_in_collective and RowFlag.GIL_HELD in culprits[0].row.flags:
             # Without the GIL, the rank cannot record that it has left its last collective.
-            return f"{others} in {place}; {who} missing{details}"
-        case "behind" if place and culprits[0].is_in_collective:
-            return f"{others} in {place}; {who} still in {culprits[0].collective_label}{details}"
+            return f"{others} in {collective}; {who} missing{details}"
+        case "behind" if collective and culprits[0].is_in_collective:
+            return f"{others} in {collective}; {who} still in {culprits[0].collective_label}{details}"
         case "device-stuck" if all(observed.row.is_in_meeting for observed in waiting):
             return f"the device of {who} is stuck{details}"
         case "device-stuck":
-            return f"{others} in {place}; the device of {who} is stuck before it{details}"
+            return f"{others} in {collective}; the device of {who} is stuck before it{details}"
         case "stalled-in-collective" if culprits[0].device_stalled:
-            return f"{who_or_all} stalled for {duration} after reaching {place}{first_details}"
+            return f"{who_or_all} stalled for {duration} after reaching {collective}{first_details}"
         case "stalled-in-collective":
-            return f"all {total} ranks in {place} for {duration} without completing it{first_details}"
+            return f"all {total} ranks in {collective} for {duration} without completing it{first_details}"
         case "mismatched":
             difference = (
                 diagnosis.because[0] if diagnosis.because else f"different collectives: {list_by_collective(culprits)}"
@@ -76,20 +76,20 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
 
 def collective_of(diagnosis: Diagnosis) -> str | None:
     """Return the most common collective of the waiting ranks, or else of the culprits: `all_reduce #17`."""
-    place = _most_common_collective(diagnosis.waiting_ranks)
+    collective = _most_common_collective(diagnosis.waiting_ranks)
     # The culprits' last collective is worth naming only if one of them is still blocked.
-    if place is None and any(culprit.awaits_peers_or_device for culprit in diagnosis.culprits):
+    if collective is None and any(culprit.awaits_peers_or_device for culprit in diagnosis.culprits):
         return _most_common_collective(diagnosis.culprits)
-    return place
+    return collective
 
 
 def _most_common_collective(ranks: Sequence[ObservedRank]) -> str | None:
-    places = Counter(
+    by_collective = Counter(
         observed.collective_label
         for observed in _without_bystanders(ranks)
         if observed.records_collectives and observed.row.collectives_entered and not observed.row.is_in_meeting
     )
-    return places.most_common(1)[0][0] if places else None
+    return by_collective.most_common(1)[0][0] if by_collective else None
 
 
 def _without_bystanders(group: Sequence[ObservedRank]) -> Sequence[ObservedRank]:
@@ -138,7 +138,10 @@ def describe_rank(row: RankRow, own_phase: str = "", standings: Sequence[GroupPo
     where = f"in {observed.collective_label}" if observed.is_in_collective else "in no collective"
     if row.collectives_entered and not observed.is_in_collective:
         where += f" (last {observed.collective_label})"
-    return f"rank {row.rank}: {state}, {_describe_position(observed)}, {where}, last progress {row.progress_age_s:.1f} s before"
+    return (
+        f"rank {row.rank}: {state}, {_describe_position(observed)}, {where}, "
+        f"last progress {row.progress_age_s:.1f} s before"
+    )
 
 
 def _describe_position(observed: ObservedRank) -> str:
@@ -170,7 +173,7 @@ def _describe_position(observed: ObservedRank) -> str:
 
 def list_by_collective(group: Sequence[ObservedRank]) -> str:
     """List the ranks by their collective: `rank 0 in all_reduce #17; rank 1 in broadcast #17`."""
-    places: dict[str, list[int]] = {}
+    by_collective: dict[str, list[int]] = {}
     for observed in group:
-        places.setdefault(observed.collective_label, []).append(observed.rank)
-    return "; ".join(f"{format_ranks(ranks)} in {place}" for place, ranks in places.items())
+        by_collective.setdefault(observed.collective_label, []).append(observed.rank)
+    return "; ".join(f"{format_ranks(ranks)} in {collective}" for collective, ranks in by_collective.items())

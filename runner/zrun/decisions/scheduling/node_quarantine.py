@@ -3,8 +3,8 @@
 This cluster-wide state changes only through journaled events, so it survives a coordinator restart. It stores token
 digests, never tokens.
 
-No job starts on a node in *quarantine*. Each fault that a node causes is a *strike*, and `quarantine_reason` says whether it has
-had too many. A *join token* admits one new agent to the cluster, and `token_refusal_reason` and `has_unexpired_token` check it.
+Each fault that a node causes is a *strike*. Too many put the node in *quarantine*, during which no job starts on it.
+A *join token* admits one new agent to the cluster.
 """
 
 from dataclasses import dataclass, field
@@ -25,14 +25,14 @@ LONGEST_S: Final = 4 * 3600.0
 class JoinToken:
     """A join token for one node, valid until the machine time `until`.
 
-    The agent incarnation that used it may use it again, because the reply can be lost.
+    The agent process that used it may use it again, because the reply can be lost.
     """
 
     until: float
     node: str = ""
     """The node that has used the token; empty while it is unused."""
     boot: str = ""
-    """The id of the start of that node's agent, its *incarnation*."""
+    """The id of the agent process that has used it. A restarted agent has another."""
 
 
 @dataclass(slots=True)
@@ -106,5 +106,4 @@ class NodeRegistry:
         return ""
 
     def has_unexpired_token(self, digest: str, now: float) -> bool:
-        """Return whether the join token is known and has not expired."""
         return digest in self.invitations and self.invitations[digest].until > now

@@ -18,7 +18,7 @@ from typing import Final
 _SERIALIZATION_ID: Final = ".data/serialization_id"
 _CLOSING_RECORDS: Final = {"version", "byteorder", _SERIALIZATION_ID}
 _MAX_PICKLE_BYTES: Final = 4 << 20
-"""Enough for tens of thousands of tensors. A larger pickle takes too long to check."""
+"""Enough for tens of thousands of tensors. A larger pickle takes too long to check, and passes as complete."""
 
 
 def lacks_records(path: Path) -> bool:
@@ -35,12 +35,14 @@ def lacks_records(path: Path) -> bool:
 def _lacks_records(archive: zipfile.ZipFile) -> bool:
     records = {record.filename.partition("/")[2]: record for record in archive.infolist()}
     if _SERIALIZATION_ID not in records:
-        return False
-    if "data.pkl" not in records:  # torch.export and torch.package write other records instead
+        return False  # another kind of zip archive, such as NumPy's .npz
+    if "data.pkl" not in records:
+        # With only the closing records, pickling has failed. torch.export and torch.package write further ones.
         return records.keys() <= _CLOSING_RECORDS
     if records["data.pkl"].file_size > _MAX_PICKLE_BYTES:
         return False
 
+    # Keys count up from 0. If data/0 and data/1 exist, the archive is incomplete only if the pickle refers to "2".
     absent_key = next(str(number) for number in count() if f"data/{number}" not in records)
     return _refers_to(archive.read(records["data.pkl"]), absent_key)
 
