@@ -44,8 +44,10 @@ class NoticeReader:
         kill_times = [
             worker.ended_unix for worker in record.workers.values() if worker.signal and worker.signalled_unix is None
         ]
-        if record.eviction_notice or not kill_times or time.time() > max(kill_times) + LATE_S:
-            return
+        if record.eviction_notice:
+            return  # this attempt's notice has been read already
+        if not kill_times or time.time() > max(kill_times) + LATE_S:
+            return  # there is no recent kill to explain
 
         since = self._began[name][1] - SLACK_S
         with contextlib.suppress(StorageStalledError):
@@ -57,9 +59,8 @@ class NoticeReader:
         return _read_notice(self._node_file, unix - AHEAD_S)
 
     def _read(self, run_dir: Path, since: float) -> str:
-        return _read_notice(RunFolder(run_dir).preemption_notice_file(self._node), since) or _read_notice(
-            self._node_file, since
-        )
+        job_file = RunFolder(run_dir).preemption_notice_file(self._node)
+        return _read_notice(job_file, since) or _read_notice(self._node_file, since)
 
 
 def _read_notice(file: Path | None, since: float) -> str:

@@ -235,9 +235,8 @@ def _notes(inputs: PlanInputs) -> list[str]:
     if inputs.device_memory_bytes is None:
         notes.append("cannot check whether the model fits: give --memory")
 
-    if inputs.links.intra_node_bandwidth is None or (
-        inputs.rank_layout.nodes > 1 and inputs.links.inter_node_bandwidth is None
-    ):
+    links = inputs.links
+    if links.intra_node_bandwidth is None or (inputs.rank_layout.nodes > 1 and links.inter_node_bandwidth is None):
         notes.append("communication time is not estimated: give --intra and --inter, or run with --measure")
     if inputs.speed.peak_flops is None or inputs.sequence is None:
         notes.append("compute time is not estimated: give --flops and --sequence")

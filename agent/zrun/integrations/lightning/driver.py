@@ -69,13 +69,12 @@ class ManagedLoop:
         """What ZrunCallback wants saved with the position, which is its seed."""
 
         self._has_callback = has_callback
-        self._state = LoopState(trainer)
+        self._loop_state = LoopState(trainer)
         """Saves Lightning's counters and logged values."""
         self._resize = FitResize(trainer, self.data)
         """Moves the counters and the last step if the global batch has changed since the save."""
-        self._files = files
-        """Keeps track of the checkpoints that Lightning itself writes."""
-        # Note the position in samples beside each of those, for a resume with another global batch.
+        self._lightning_checkpoints = files
+        # Note the position in samples beside each of Lightning's checkpoints, for a resume with another global batch.
         files.get_sample_position = self._resize.record
         self._hook_state: HookState
         """Saves the attributes of the module and the callbacks. It is set once the saving has started."""
@@ -86,8 +85,7 @@ class ManagedLoop:
         """The position in zrun's state from which this call resumes, until the loop is back there."""
         self._is_real_training = False
         """Lightning has begun the real training, as opposed to a tuner's trials."""
-        self._started = False
-        """`restore` has run."""
+        self._has_restore_run = False
         self._framework_saved_step = -1
         """The step of Lightning's newest checkpoint."""
         running_loops.append(self)
@@ -114,8 +112,12 @@ class ManagedLoop:
     def load(self, original: Callable[[], Any]) -> Any:
         """Note which attributes the script's load hooks set while Lightning loads a part of its own checkpoint."""
         trainer = self.trainer
-        if self._pending_resume is not None or self._started or trainer.ckpt_path is None:
-            return original()  # no training is about to begin from Lightning's checkpoint
+        if self._pending_resume is not None:
+            return original()  # the training resumes from zrun's state instead
+        if self._has_restore_run:
+            return original()  # the training has begun, so this load is for something else, such as a `test`
+        if trainer.ckpt_path is None:
+            return original()  # the training begins at step 0
 
         # The search leaves out `known` objects, because other components save those.
         search = partial(find_attributes, trainer, loaders=[], known=[trainer.lightning_module])
@@ -128,7 +130,9 @@ class ManagedLoop:
         if self._pending_resume is None and path is not None:
             # The global batch may have changed since that checkpoint. To adapt to it, the resize needs the position
             # in samples at the save, and the schedulers as they are before the load.
-            self._resize.expect_checkpoint(find_samples(self._files, str(path), self.trainer.world_size))
+            self._resize.expect_checkpoint(
+                find_samples(self._lightning_checkpoints, str(path), self.trainer.world_size)
+            )
             self._resize.note_schedulers()
         return original()
 
@@ -154,12 +158,12 @@ class ManagedLoop:
         if not (self._is_real_training and self.is_needed):
             return  # this is a tuner's trial, or zrun has stepped aside
         if self._pending_resume is None:
-            self._begin_without_state()
+            self._begin_without_zrun_state()
         else:
-            self._begin_from_state(self._pending_resume)
-        self._started = True
+            self._begin_from_zrun_state(self._pending_resume)
+        self._has_restore_run = True
 
-    def _begin_without_state(self) -> None:
+    def _begin_without_zrun_state(self) -> None:
         """Begin at step 0, or after the step of the checkpoint that Lightning has loaded."""
         self._start_managed_training()
         with self.managed.guard:
@@ -168,7 +172,7 @@ class ManagedLoop:
             if self._resize.resizer.position.shift:
                 progress.report_training(self.trainer)
 
-    def _begin_from_state(self, saved: Saved) -> None:
+    def _begin_from_zrun_state(self, saved: Saved) -> None:
         """Load zrun's state, put the loop before the saved epoch, and send the report that `resume_at` held back."""
         if self.before_restore is not None:
             self.before_restore()
@@ -206,7 +210,7 @@ class ManagedLoop:
             schedulers = [scheduler for scheduler in schedulers if scheduler is not model.lr_scheduler]
 
         extras = {
-            "fit-loop": self._state,
+            "fit-loop": self._loop_state,
             "fit-data": self.data,
             "fit-hooks": self._hook_state,
             "fit-tensors": attribute_state,
@@ -215,8 +219,8 @@ class ManagedLoop:
 
     def _restore_loop(self, *, finished: bool) -> None:
         """Put the loop before the saved epoch. If the saved training is `finished`, complete the restore at once."""
-        self._state.restore_counters()
-        self._state.restore_metrics()
+        self._loop_state.restore_counters()
+        self._loop_state.restore_metrics()
         # Hooks that are still to run may change the attributes again, so they are restored several times. `final`
         # marks the last time, which is now if no epoch follows.
         self._hook_state.restore(final=finished, finished=finished)
@@ -226,7 +230,7 @@ class ManagedLoop:
             self.managed.verify()
             self.managed.restore_generators()
         else:
-            self._state.rewind_epoch()
+            self._loop_state.rewind_epoch()
             self.data.resuming = True
 
     # Epochs and steps
@@ -234,7 +238,7 @@ class ManagedLoop:
     def begin_epoch(self, original: Callable[[], Any]) -> Any:
         """Run the hooks at an epoch's start. In the resumed epoch, undo what they do to the restored state."""
         self._resize.resizer.begin_epoch(self.trainer.current_epoch)
-        if self._pending_resume is None or not self._started:
+        if self._pending_resume is None or not self._has_restore_run:
             return original()
         self.trainer.fit_loop.setup_data()
         with self.managed.restoring(), restoring_state_afterwards(self.trainer), _reporting_errors():
@@ -244,7 +248,7 @@ class ManagedLoop:
     def advance(self, original: Callable[[], Any]) -> Any:
         """Run one batch, after the safe point of the previous step. A resume first returns to the saved batch."""
         managed = self.managed
-        if not self._started:
+        if not self._has_restore_run:
             return original()
         with managed.guard:
             if managed.active:
@@ -263,7 +267,7 @@ class ManagedLoop:
         result = original()
         with managed.guard:
             # After a resume, add the epoch's restored sums to the values that `self.log` has just recorded.
-            self._state.merge_logged()
+            self._loop_state.merge_logged()
             if managed.active:
                 self._hook_state.attribute_state.step_ended()
         return result
@@ -272,8 +276,8 @@ class ManagedLoop:
         """Complete the resume. The state is applied again, because the start of the epoch has changed it."""
         self._pending_resume = None
         with self.managed.restoring():
-            self._state.restore_counters()
-            self._state.restore_metrics()
+            self._loop_state.restore_counters()
+            self._loop_state.restore_metrics()
             self._hook_state.restore(final=False)
             self._resize.begin()
             self.data.fit_to_epoch(is_resized=self._resize.resizer.is_resized)
@@ -296,14 +300,14 @@ class ManagedLoop:
         """Note that Lightning writes a checkpoint of the current step."""
         self._framework_saved_step = self.trainer.global_step
         with self.managed.guard:
-            if self._started and self.managed.active:
+            if self._has_restore_run and self.managed.active:
                 self.data.keep_for_checkpoint()
 
     # After the last step
 
     def end(self, original: Callable[[], Any]) -> Any:
         """Take the last snapshot before `on_train_end`, which may replace the weights."""
-        if self._started:
+        if self._has_restore_run:
             with self.managed.guard:
                 framework_steps_of(current_rank()).on_loop_left()
                 # A script's signal handler may have set should_stop, and a resume must then go on.

@@ -117,8 +117,10 @@ class EpochDatasets:
 
     def catch_up(self, saved: Mapping[str, Any] | None, reads_left: int) -> None:
         """Apply the changes that were recorded `reads_left` reads before the save. Other attributes stay as is."""
-        if saved is None or saved["layout"] != self._layout() or reads_left > len(saved["recent"]):
+        if saved is None or saved["layout"] != self._layout():
             return
+        if reads_left > len(saved["recent"]):
+            return  # nothing was recorded that long before the save
         moment = saved["recent"][-reads_left] if reads_left else saved["now"]
         for dataset, packed in zip(self._datasets, moment, strict=False):
             self._guard.wrap(dataset.update)(packed)

@@ -119,7 +119,7 @@ class Resizer:
             schedule.apply_lead()
         self._leads = [None if schedule.lead is None else list(schedule.lead) for schedule in self._schedules]
 
-    def _move_schedule(self, schedule: Schedule, saved: SamplePosition, planned_steps: int | None) -> None:
+    def _move_schedule(self, schedule: Schedule, saved: SamplePosition, total_steps: int | None) -> None:
         """Move a schedule that counts steps to the new planned step. A schedule that counts epochs stays."""
         # `count` is how often the scheduler has been stepped. A count of 3, in epoch 3 and at step 300, must be epochs.
         counts_epochs = schedule.count <= saved.epoch + 1 and schedule.count < saved.planned_step
@@ -131,12 +131,12 @@ class Resizer:
         counts_per_step = schedule.count / saved.planned_step
         target_count = round(counts_per_step * self.position.planned_step)
 
-        # Without `max_steps`, `planned_steps` comes from the length of the data. It is trusted only if the steps so far
+        # Without `max_steps`, `total_steps` comes from the length of the data. It is trusted only if the steps so far
         # match the position in the data. They do not if the script leaves its epochs early, or has several optimizers.
         end_count = None
         has_max_steps = saved.limit is not None
-        if planned_steps is not None and (has_max_steps or saved.step_in_data == saved.planned_step):
-            end_count = round(counts_per_step * planned_steps)
+        if total_steps is not None and (has_max_steps or saved.step_in_data == saved.planned_step):
+            end_count = round(counts_per_step * total_steps)
 
         is_moved = self._guard.wrap(schedule.move)(target_count, end_count)
         if not is_moved:

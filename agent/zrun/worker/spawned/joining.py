@@ -101,8 +101,13 @@ class _Process:
     def _remember_read(self, _event: str, arguments: tuple[Any, ...]) -> None:
         """Handle the audit event of an `open`: note a file that is opened read-only before the process has joined."""
         name, _mode, flags = arguments
-        if self._current() is not None or not isinstance(name, str | Path) or flags & os.O_ACCMODE != os.O_RDONLY:
+        if self._current() is not None:
+            return  # the process has joined already
+        if not isinstance(name, str | Path):
+            return  # such as a file descriptor
+        if flags & os.O_ACCMODE != os.O_RDONLY:
             return
+        # Imports read many source files, which would fill the list.
         if len(self._reads) < _MAX_READS and not str(name).endswith((".py", ".pyc")):
             self._reads[str(name)] = None
 
@@ -115,8 +120,10 @@ class _Process:
         process = getattr(bootstrap, "__self__", None)
         if process is None:  # looked up on the class
             return
-        if "run" in vars(process) or not env.get(env.INVITATION) or serves_torch(process):
-            return
+        if "run" in vars(process):
+            return  # it is wrapped already, or the script has assigned a `run` that the wrapper would delete
+        if not env.get(env.INVITATION) or serves_torch(process):
+            return  # the process is not going to become a rank
 
         def run() -> None:
             del process.run

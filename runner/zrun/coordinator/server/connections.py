@@ -46,7 +46,7 @@ class LimitedHttp(HttpToolsProtocol):
 
     def __init__(self, unfinished: IncompleteRequests, **options: Any) -> None:
         super().__init__(**options)
-        self._unfinished = unfinished
+        self._incomplete_requests = unfinished
         self._timeout: asyncio.TimerHandle | None = None
         self._header_bytes = 0
         """Bytes received of an incomplete request header."""
@@ -90,10 +90,10 @@ class LimitedHttp(HttpToolsProtocol):
     def _start_timeout(self) -> None:
         self._cancel_timeout()
         self._timeout = self.loop.call_later(REQUEST_WITHIN_S, self.abort)
-        self._unfinished.begins(self)
+        self._incomplete_requests.begins(self)
 
     def _cancel_timeout(self) -> None:
         if self._timeout is not None:
             self._timeout.cancel()
             self._timeout = None
-        self._unfinished.ends(self)
+        self._incomplete_requests.ends(self)

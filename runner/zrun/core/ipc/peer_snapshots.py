@@ -33,7 +33,7 @@ MESSAGE_HEADER: Final = struct.Struct("!I16s")
 MAX_MESSAGE_BYTES: Final = 4 << 20
 WRITER_STARTING: Final = "starting"
 _TIMEOUT_S: Final = 20.0
-_BLOCK: Final = 16 << 20
+_PREFERRED_READ_BYTES: Final = 16 << 20
 
 
 class PeerMemoryError(OSError):
@@ -213,7 +213,7 @@ class PeerFile:
         self._memory = memory
         self._name = name
         self.bytes = memory.size(name)
-        self.preferred_read_size = _BLOCK
+        self.preferred_read_size = _PREFERRED_READ_BYTES
 
     def read_into(self, view: memoryview, at: int) -> int:
         return self._memory.read_into(self._name, view, at)

@@ -175,8 +175,12 @@ class RankObserver:
         history = self.histories[observed.rank]
         limit = history.rate.limit()
         is_in_setup = observed.row.phase in {Phase.BOOT, Phase.SETUP}
-        if limit is None or observed.is_past_timeout or self._setup_is_explicit or not is_in_setup:
-            return observed
+        if limit is None:
+            return observed  # it has entered too few collectives to learn from
+        if observed.is_past_timeout:
+            return observed  # a new limit must not excuse it
+        if self._setup_is_explicit or not is_in_setup:
+            return observed  # only the default limit of the setup is replaced
         history.no_progress_s = min(history.no_progress_s, history.rate.idle_s(now))
         return replace(observed, no_progress_s=history.no_progress_s, limit=limit)
 
