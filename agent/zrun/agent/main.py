@@ -41,6 +41,8 @@ class AgentProcess:
         self._agents.add(agent)
         for number in _SIGNALS:
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
+
+        # An agent that serves a standing coordinator, or one of a job's several nodes, takes no guests.
         if config.run_dir is None or not config.is_only_node():
             return await agent.run()
         async with GuestServer(RunFolder(config.run_dir), "agent", self._serve):

@@ -44,7 +44,7 @@ class BadLosses:
         self._joint_monitor: LossMonitor | None = None
         """Serves the trainings of all ranks together. It opens connections, so it is created only once."""
         self._local_monitor: LossMonitor | None = None
-        """Serves any other training, and judges only this rank's loss."""
+        """Serves any other training, such as one that a rank runs alone. It judges only this rank's loss."""
         self._monitor: LossMonitor | None = None
         """The monitor of the current training."""
         self._bad_steps = bad_steps_of(rank)
@@ -71,9 +71,9 @@ class BadLosses:
             self._monitor = self._local_monitor
         self._monitor.start_over()
 
-        obstacle = self._bad_steps.unskippable_reason
-        if action == "skip" and obstacle is not None and rank.rank == 0:
-            rank.warn(f"data.on_bad_loss cannot skip a step, so a bad loss that recurs fails the job: {obstacle}")
+        reason = self._bad_steps.unskippable_reason
+        if action == "skip" and reason is not None and rank.rank == 0:
+            rank.warn(f"data.on_bad_loss cannot skip a step, so a bad loss that recurs fails the job: {reason}")
 
     def add(self, loss: float) -> None:
         if self.active and self._monitor is not None:
@@ -90,7 +90,7 @@ class BadLosses:
         """
         if not self.active or self._monitor is None or not framework_steps_of(self._rank).would_count_step(step):
             return
-        if self._bad_steps.skips():
+        if self._bad_steps.skips():  # this step is on the list to skip, so its loss does not matter
             return
         deliver_losses()
         try:

@@ -38,6 +38,8 @@ def read_launch(launch: Launch, context: CommandContext) -> Request:
     else:
         pairs, program = torchrun.PARSER.parse(launch.words)
         options = _launchers_options(_options_from_variables(launch, variables) | dict(pairs), context)
+    # In `torchrun --no-python /env/bin/python train.py`, the program is the launch's own interpreter, which the
+    # translation has already. A plain "python" stands for that one.
     if "no-python" in options and program[:1] == [launch.python]:
         program[0] = "python"
 
@@ -97,7 +99,7 @@ def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
     defaults = spec_to_dict(JobSpec(spec.name, spec.run))
     merged = spec_to_dict(spec)
     for name, value in fields.items():
-        if isinstance(value, dict):
+        if isinstance(value, dict):  # a section, such as `checkpoint`, is merged field by field
             merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name].get(key)}
         elif value != defaults[name]:
             merged[name] = value

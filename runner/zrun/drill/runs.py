@@ -66,6 +66,7 @@ class DrillRequest:
     parent: Path = Path()
     """The folder in which `drills/` is created, unless there is a job file."""
     protects_files: bool = True
+    """Whether the files that a run changes are put back when it ends."""
     caches: tuple[Path, ...] = ()
     """Folders whose changes are not undone."""
 
@@ -87,9 +88,8 @@ class RunResult:
     injection_records: dict[int, dict[str, Any]] = field(default_factory=dict)
     """Fault number -> when and where it was injected."""
     has_timed_out: bool = False
-    """The drill has stopped the run at its time limit."""
     ended_early: bool = False
-    """The drill has stopped it, after the steps that were asked for."""
+    """The drill has stopped the run after the steps that were asked for."""
     training_count: int = 1
     """How many of the command's jobs have trained. The trace, verdict and events are those of the first such job."""
 
@@ -161,6 +161,7 @@ class Run:
         can_wait = not any(fault.kind.is_external for fault in faults)  # a rank that waits cannot save at a preemption
         self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults), request.steps if can_wait else 0)
         if baseline is not None:
+            # Tell the ranks how far the first run came, and where its traces are. This Drill only computes that path.
             baseline_traces = Drill(str(folder / f"{baseline.name}-traces")).traces_dir / baseline.run_trace.job
             self._drill = replace(self._drill, last_step=baseline.run_trace.last_step, baseline=str(baseline_traces))
 
@@ -191,27 +192,27 @@ class Run:
         return self._result(code, seconds, in_time=in_time)
 
     def _result(self, code: int, seconds: float, *, in_time: bool) -> RunResult:
-        traced = self._traces.read()
-        run = find_run(self._runs_dir, traced.job)
-        if run is not None:
-            traced.add_samples(run)
+        run_trace = self._traces.read()
+        run_folder = find_run(self._runs_dir, run_trace.job)
+        if run_folder is not None:
+            run_trace.add_samples(run_folder)
         if self._request.steps:
             # The ranks may have trained on before the stop reached them. Drop those steps.
-            traced.keep_first_steps(self._request.steps)
+            run_trace.keep_first_steps(self._request.steps)
 
         events = []
-        if run is not None and run.events.exists():
-            events = list(parse_objects(run.events.read_bytes().splitlines()))
+        if run_folder is not None and run_folder.events.exists():
+            events = list(parse_objects(run_folder.events.read_bytes().splitlines()))
         injection_files = {fault.number: self._drill.fired_dir / f"{fault.number}.json" for fault in self._faults}
 
         return RunResult(
             name=self._name,
             code=code,
             seconds=seconds,
-            run_trace=traced,
+            run_trace=run_trace,
             log=self._log,
-            run=run,
-            verdict=read_json(run.verdict_file) if run else {},
+            run=run_folder,
+            verdict=read_json(run_folder.verdict_file) if run_folder else {},
             events=events,
             injection_records={number: read_json(path) for number, path in injection_files.items() if path.exists()},
             has_timed_out=not in_time,
@@ -236,10 +237,9 @@ class Run:
 
         try:
             while process.poll() is None:
-                traced = self._traces.read()
-                # This injects an external fault, if one is due.
-                self._injector.inject_due_fault(traced)
-                self._on_progress(self._name, traced.done_by_all(traced.attempt))
+                run_trace = self._traces.read()
+                self._injector.inject_due_fault(run_trace)
+                self._on_progress(self._name, run_trace.done_by_all(run_trace.attempt))
                 if self._end_early():
                     return _stop(process, after_s=_STOPS_WITHIN_S), True
                 if deadline is not None and time.monotonic() > deadline:
@@ -254,7 +254,6 @@ class Run:
         """Stop the job if it has done the steps that were asked for, and return whether it has."""
         steps = self._request.steps
         finished_traces = [trace for trace in self._traces.trainings() if steps and trace.is_past(steps)]
-        # A fault in the last steps must still get its restart, which `has_restarted_after_faults` waits for.
         if not finished_traces or not self._injector.has_restarted_after_faults(finished_traces[0]):
             return False
         self._ended_early = True

@@ -34,6 +34,7 @@ from zrun.launch.launch_record import LaunchRecord
 _PASSES: Final = "passed-over"
 """A file in the run directory, with one line for each time that the launch was passed over."""
 _MOST_OUTPUT_FILES: Final = 10_000
+"""How many files of an output folder are listed. If only a further one is gone, the launch is still skipped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +74,7 @@ class EarlierLaunch:
             # A record in the old format is found by a digest of its command, so the command is known to match.
             return True
 
-        # The record has only digests, salted with the run's id. `with_hashed_texts` brings today's command into that form.
+        # The record has only digests, salted with the run's id, so today's command is hashed in the same way.
         differences = caller.with_hashed_texts(self.folder.job).compare(self.record.caller)
         # None means other settings or another number of words. Otherwise all words of the command line must match,
         # whereas its environment variables may differ.

@@ -31,13 +31,13 @@ _MAX_RUNS: Final = 20
 
 def get_plan_inputs(spec: JobSpec) -> Plan:
     """Return the `plan` block, with the world size derived from the job's nodes and ranks."""
-    block = spec.plan
+    plan = spec.plan
     # `nproc_per_node` may be a word such as `auto`, which only the node itself can turn into a number.
-    ranks_per_node = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else block.ranks_per_node
+    ranks_per_node = spec.nproc_per_node if isinstance(spec.nproc_per_node, int) else plan.ranks_per_node
     return replace(
-        block,
-        ranks_per_node=block.ranks_per_node or ranks_per_node,
-        world=block.world or (spec.nodes_max * ranks_per_node if ranks_per_node else None),
+        plan,
+        ranks_per_node=plan.ranks_per_node or ranks_per_node,
+        world=plan.world or (spec.nodes_max * ranks_per_node if ranks_per_node else None),
     )
 
 

@@ -105,6 +105,7 @@ def add_token_container(pod: dict[str, Any], name: str) -> None:
     """
     main = copy.deepcopy(pod["spec"]["containers"][0])
     inherited_keys = ("image", "imagePullPolicy", "securityContext", "envFrom")
+    # This container must use the admin token, so leave out the variables that point to the job's own.
     variables = [
         variable for variable in main.get("env", []) if variable.get("name") not in ("ZRUN_TOKEN_FILE", "ZRUN_TOKEN")
     ]

@@ -27,6 +27,7 @@ except BlockingIOError:
     sys.exit(7)
 """
 _LOCKED_EXIT_CODE: Final = 7
+"""The script above runs as a second process, and exits with this code if our lock keeps it out."""
 
 
 def probe_directory(folder: Path) -> dict[str, Any]:
@@ -36,7 +37,7 @@ def probe_directory(folder: Path) -> dict[str, Any]:
 
     handle, name = tempfile.mkstemp(prefix=".zrun-doctor-", dir=place)
     try:
-        rate, synced_s = _measure_writes(handle, min(_MAX_BYTES, free // _SHARE))
+        rate, fsync_s = _measure_writes(handle, min(_MAX_BYTES, free // _SHARE))
         locks = {kind: _locks(handle, name, kind) for kind in ("flock", "posix")}
     finally:
         os.close(handle)
@@ -46,7 +47,7 @@ def probe_directory(folder: Path) -> dict[str, Any]:
         "folder": str(place),
         "free_bytes": free,
         "write_bytes_s": round(rate),
-        "fsync_s": round(synced_s, 5),
+        "fsync_s": round(fsync_s, 5),
         "kind": kind_of(place),
         "network": is_network(place),
         "locks": locks,
@@ -76,6 +77,6 @@ def _locks(handle: int, name: str, kind: str) -> bool:
         lock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         return False
-    second = subprocess.run([sys.executable, "-I", "-S", "-c", _LOCK_SCRIPT, name, kind], timeout=60, check=False)
+    contender = subprocess.run([sys.executable, "-I", "-S", "-c", _LOCK_SCRIPT, name, kind], timeout=60, check=False)
     lock(handle, fcntl.LOCK_UN)
-    return second.returncode == _LOCKED_EXIT_CODE
+    return contender.returncode == _LOCKED_EXIT_CODE

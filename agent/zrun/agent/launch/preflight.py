@@ -56,12 +56,13 @@ def check_resources(wanted: Resources, vitals: Vitals, run_dir: Path, shm: Path)
     shortages: list[str] = []
     if wanted.gpus is not None and vitals.gpus < wanted.gpus:
         shortages.append(f"{wanted.gpus} GPUs requested, {vitals.gpus} available")
-    for name, requested, free in (
+    # `free_bytes` is -1 if it is unknown, which counts as no space.
+    for name, requested, available in (
         ("memory", wanted.memory_bytes, vitals.memory_bytes),
         ("shared memory", wanted.shm_bytes, max(0, free_bytes(shm))),
         (f"disk under {run_dir}", wanted.disk_bytes, max(0, free_bytes(run_dir))),
     ):
-        if requested is not None and free < requested:
-            shortages.append(f"{name}: {format_size(requested)} requested, {format_size(free)} available")
+        if requested is not None and available < requested:
+            shortages.append(f"{name}: {format_size(requested)} requested, {format_size(available)} available")
     if shortages:
         raise LaunchError("this node is too small: " + "; ".join(shortages), "lower resources, or choose another node")

@@ -2,9 +2,9 @@
 
 The `spec` is the job, and the `plan` is the coordinator's order for this attempt on this node. There are three forms:
 
-    spec.torchrun is None   a job file, under `zrun launch`: the ranks get zrun's defaults
-    spec.torchrun is set    a torchrun-style command, with its options there: the ranks get what torchrun would set
-    spec.nodes_are_srun_tasks        the tasks of `srun`, which had no launcher: each rank keeps its task's variables
+    spec.torchrun is None       a job file, under `zrun launch`: the ranks get zrun's defaults
+    spec.torchrun is set        a torchrun-style command, with its options there: the ranks get what torchrun would set
+    spec.nodes_are_srun_tasks   the tasks of `srun`, which had no launcher: each rank keeps its task's variables
 """
 
 import hashlib
@@ -62,7 +62,7 @@ def environment(
     _configure_python(variables, spec, job_sets_path="PYTHONPATH" in job_variables)
     variables |= _attempt_variables(spec, plan, paths)
     variables |= _gpu_variables(spec, plan, submitted)
-    if not spec.observe:
+    if not spec.observe:  # a job that is only watched keeps Python's random hash seed
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
 
     # These are passed on from the agent's own environment.
@@ -75,6 +75,7 @@ def environment(
     if not variables.keys() & env.FLIGHT_DUMP_FILES:
         variables[env.FLIGHT_DUMP_FILES[0]] = str(torch_dump_dir(paths.torchrun_dir) / "rank_")
     if shim is not None:
+        # The snapshot files have no name, so the ranks open them through the shim's descriptors.
         variables[env.MEMORY] = f"/proc/{shim}/fd"
     variables |= _multi_node_variables(plan)
 
@@ -153,8 +154,8 @@ def _inherit(
     spec: JobSpec, plan: LaunchPlan, job: str, submitted: Mapping[str, str]
 ) -> tuple[dict[str, str], list[str]]:
     """Return the submitter's variables with zrun's defaults, and the names of those that the ranks do not get."""
-    # `without_zrun_variables` removes ZRUN_*. `without_launcher_variables` also removes what another launcher has set, such as RANK.
     if spec.torchrun is None:
+        # This removes ZRUN_*, and what another launcher has set, such as RANK.
         variables, dropped = env.without_launcher_variables(submitted)
         return ({} if spec.observe else NCCL_DEFAULTS) | variables, dropped
     if spec.nodes_are_srun_tasks:
@@ -193,10 +194,11 @@ def _set_by_script() -> dict[str, str]:
 
 def _torchrun_variables(options: Torchrun, plan: LaunchPlan, job: str) -> dict[str, str]:
     """Return the values that the user's own torchrun command would have given the ranks."""
-    same_in_all_attempts = uuid.UUID(bytes=hashlib.blake2b(job.encode(), digest_size=16).digest(), version=4)
+    # A random id would change at each restart. This one is derived from the job's id.
+    stable_run_id = uuid.UUID(bytes=hashlib.blake2b(job.encode(), digest_size=16).digest(), version=4)
     variables = {
         "ROLE_NAME": options.role,
-        "TORCHELASTIC_RUN_ID": options.run_id or str(same_in_all_attempts),
+        "TORCHELASTIC_RUN_ID": options.run_id or str(stable_run_id),
         # zrun may restart more often than the user has asked torchrun to. The limit must not be below the count.
         "TORCHELASTIC_MAX_RESTARTS": str(max(options.max_restarts, plan.attempt - 1)),
     }

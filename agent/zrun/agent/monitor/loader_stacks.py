@@ -69,9 +69,10 @@ def _is_idle(stack: str) -> bool:
 
 def _own_frames(dump: str) -> str:
     """Cut the dump after the worker's loop. Below that, a forked worker has the frames of its rank."""
-    main = next((part for part in _HEADING.split(dump) if "_worker_loop" in part), "")
-    inner, name, rest = (main or dump).partition("_worker_loop")
-    return inner + name + rest.partition("\n")[0] + "\n"
+    # The dump has a heading for each thread. The main thread is the one that runs torch's `_worker_loop`.
+    main_thread = next((part for part in _HEADING.split(dump) if "_worker_loop" in part), "")
+    inner_frames, loop_name, rest = (main_thread or dump).partition("_worker_loop")
+    return inner_frames + loop_name + rest.partition("\n")[0] + "\n"
 
 
 def _answering_thread(pid: int) -> int | None:

@@ -9,7 +9,7 @@ from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.core.ipc.rows import RankRow, RowFlag
 
 STOPPED_S: Final = 0.5
-"""How long a rank must be in state T to count as stopped. The agent's own stalls do not count."""
+"""How long a rank must be in state T (as after SIGSTOP) to count as stopped. The agent's own stalls do not count."""
 
 BLOCKED_S: Final = 1.0
 """The GIL counts as blocked after this long without a beat from zrun's thread in the rank, which runs every 50 ms."""
@@ -25,9 +25,10 @@ def build_row(
     wait_share: float | None,
 ) -> RankRow:
     """Return the row of a rank. `wait_share` is the fraction of its time that it waits in collectives."""
-    stopped = sample.state in ("T", "t")
-    coll_at = heartbeat.coll_entered_at if heartbeat.in_collective else heartbeat.coll_left_at
-    coll_at = max(coll_at, heartbeat.device_status.moved_at if heartbeat.device_status else 0.0)
+    stopped = sample.state in ("T", "t")  # by a signal, or by a debugger
+    collective_moved_at = heartbeat.coll_entered_at if heartbeat.in_collective else heartbeat.coll_left_at
+    # A GPU runs behind its host, and may still be reaching collectives while the host stands still.
+    collective_moved_at = max(collective_moved_at, heartbeat.device_status.moved_at if heartbeat.device_status else 0.0)
 
     return RankRow(
         rank=worker.rank,
@@ -39,7 +40,7 @@ def build_row(
         phase_age_s=_age(heartbeat.phase_at, now),
         step_s=heartbeat.step_s,
         collectives_entered=heartbeat.collectives_entered,
-        coll_age_s=_age(coll_at, now),
+        coll_age_s=_age(collective_moved_at, now),
         coll_op=heartbeat.coll_op,
         cpu_cores_used=sample.cpu,
         state="T" if stopped else sample.state,

@@ -101,7 +101,7 @@ class KeepaliveThread:
     def _run(self) -> None:
         while not self._over.wait(BEAT_S):
             if time.monotonic() >= self._ticked_at + LOOP_STUCK_S:
-                continue
+                continue  # the agent is stuck, and the shims must notice that
             with self._lock:
                 for fd in self._fds:
                     try:
@@ -142,9 +142,8 @@ class ShimClient:
         self._leased = False
         """Whether the last `share_lease` has passed a lease, so that the shim must be told when it ends."""
         self._lease_s = MAX_PAUSE_S
-        """The timeout for keepalives that `set_keepalive_timeout` has set last."""
         self.latest_spawn_id = 0
-        """The id of the latest spawn. Messages about earlier ones are stale."""
+        """Messages about earlier spawns are stale."""
 
     async def start(self, job: str, boot: str, lock: Path, log: int) -> None:
         """Start the shim and connect to it. Takes over `log`, the descriptor for its output. Raises OSError."""
@@ -222,6 +221,7 @@ class ShimClient:
         )
 
     def hurry_standbys(self) -> None:
+        """Have the standbys finish their imports at full speed."""
         self._send({"do": "hurry-standbys"})
 
     def drop_standbys(self) -> None:
@@ -242,7 +242,7 @@ class ShimClient:
         self._send({"do": "kill", "id": number, "name_strays": name_strays})
 
     def set_keepalive_timeout(self, lease_s: float) -> None:
-        """Set how long the shim tolerates missing keepalives."""
+        """Set how long the shim tolerates missing keepalives. The request calls that timeout a "lease"."""
         self._lease_s = lease_s
         # With "outlive", a shim that has killed the ranks of a stalled agent stays, and keeps their snapshots.
         self._send({"do": "lease", "lease_s": lease_s, "outlive": True})
@@ -277,9 +277,10 @@ class ShimClient:
                     self.pid = message["pid"]
                 self._on_message(message)
                 # The shim has killed the ranks because this agent had stalled for `stood_s`. It starts no rank until
-                # the agent acknowledges that by repeating the lease request.
+                # the agent acknowledges that by sending the timeout again. This tells the agent's later requests from
+                # those that it sent without knowing of the kill.
                 if message["said"] == "ending" and message["stood_s"]:
-                    self.set_keepalive_timeout(self._lease_s)  # requests from now on take the kill into account
+                    self.set_keepalive_timeout(self._lease_s)
         except (OSError, ValueError):
             pass  # reported below as "lost"
 
@@ -317,5 +318,7 @@ class ShimClient:
                 pass  # it disconnected but has not exited; init reaps it after the agent exits
 
 
-def _spawn_request(name: str, key: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> SpawnRequest:
-    return {"do": "spawn", "name": name, "id": key, "argv": list(argv), "env": env, "cwd": cwd, "log": str(log)}
+def _spawn_request(
+    name: str, spawn_id: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path
+) -> SpawnRequest:
+    return {"do": "spawn", "name": name, "id": spawn_id, "argv": list(argv), "env": env, "cwd": cwd, "log": str(log)}

@@ -43,7 +43,7 @@ class _Features:
     create_loop: "CreateLoop | None" = None
     """Creates the ManagedLoop that saves and restores zrun's state during that call."""
     retention: Callable[[Any], AbstractContextManager[None]] | None = None
-    """Surrounds a save of that trainer."""
+    """Surrounds a save of that trainer, so that it does not take one of zrun's extra saves for its best checkpoint."""
     calls: list["TrainCall"] = field(default_factory=list)
     """The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
     patches: dict[str, Patches] = field(default_factory=dict)
@@ -201,18 +201,18 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
         loop.wrap_reads(_get_batch_samples)  # also hook a subclass's override of `get_batch_samples`
         loop.restore()
     if call is not None:
-        call.model_loaded()
+        call.model_loaded()  # verifies the loaded weights
 
     control = original(handler, *args, **kwargs)
     if call is not None:
-        call.track_models()
+        call.track_models()  # watches for state that Trainer's checkpoints omit, such as a second model
     _report(_train_began, *args, **kwargs)
     # Each event of the handler gets the TrainingArguments, the TrainerState and the TrainerControl, in this order.
     if features.metrics is not None and args:
         why_steps_cannot_be_skipped = partial(skipped_steps.find_obstacle, *args[:2])
         features.metrics.begin(args[0].world_size, why_steps_cannot_be_skipped)
     if loop is not None:
-        loop.training_began()
+        loop.training_began()  # undoes what the callbacks have done to restored attributes
     return control
 
 
@@ -272,7 +272,7 @@ def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, *
 def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     call = _call_of(trainer)
     if (loop := _loop_of(trainer)) is not None:
-        loop.framework_saves()
+        loop.framework_saves()  # keeps the position in the data for this checkpoint
     keeping_best = nullcontext() if features.retention is None else features.retention(trainer)
     recording = nullcontext() if call is None else call.saving()
     with keeping_best, recording:
@@ -285,7 +285,7 @@ def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs:
 @_outermost
 def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (loop := _loop_of(trainer)) is not None:
-        loop.finish()
+        loop.finish()  # takes the last snapshot, before the best weights replace the last ones
     return original(trainer, *args, **kwargs)
 
 

@@ -70,7 +70,8 @@ class SamplerState:
     """Saves and restores a sampler, and the samplers inside it. Create it before training.
 
     It notes a signature of each attribute, and later saves those whose signature differs. Unchanged attributes are not
-    saved, so an edited script can set new values. `dataset` and the `outer` samplers are never entered.
+    saved, so an edited script can set new values. For example, after `sampler.set_epoch(3)` it saves `epoch`, but not
+    `seed`. An attribute that refers to the `dataset`, or back to one of the `outer` samplers, is ignored.
 
     A sampler's own state_dict() takes precedence. With `attributes_only`, that method is ignored, and the search for
     inner samplers also follows their wrappers and iterable datasets.
@@ -93,7 +94,8 @@ class SamplerState:
         # A signature is None if the attribute is not plain data. Such an attribute is neither copied nor saved.
         self._signatures = {name: signature_of(value) for name, value in attributes.items()}
         if baseline is Baseline.FIRST_SEEN:
-            with suppress(TypeError):  # it has no hash, or no weak references
+            # A sampler without a hash or weak references cannot be a key. It is treated as for Baseline.CREATED.
+            with suppress(TypeError):
                 self._signatures = _first_seen.setdefault(sampler, self._signatures)
         copied = attributes if baseline is Baseline.COPIED else {}
         self._copies = {name: deepcopy(value) for name, value in copied.items() if self._signatures[name] is not None}
@@ -133,6 +135,7 @@ class SamplerState:
         if self._uses_state_dict:
             return {"own": self._sampler.state_dict()}
 
+        # An attribute is left out if it is not plain data (None), or still has its signature of the baseline.
         changed = {
             name: value
             for name, value in self._attributes().items()
@@ -177,6 +180,7 @@ def overwrite_or_replace(current: Any, saved: Any) -> Any:
     if type(current) is not type(saved):
         return saved
     if is_dense(saved) or is_array(saved):
+        # A tensor that is not contiguous may be a view from `expand`, whose elements share their memory.
         writable = current.flags.writeable if is_array(saved) else current.is_contiguous() and not current.requires_grad
         if not writable or (current.shape, current.dtype) != (saved.shape, saved.dtype):
             return saved

@@ -56,8 +56,8 @@ def explain_error(error: OSError, path: StoragePath) -> CheckpointError:
     detail = f"{error.strerror or error} at {where} ({describe_free_space(Path(str(where)))})"
     if is_full(error):
         return DiskFullError(f"disk full: {detail}", hint=_LIMIT_HINTS.get(error.errno or 0, _SPACE_HINT))
-    kind, hint = _OTHERS.get(error.errno or 0, ("", ""))
-    return CheckpointError(f"cannot write{', ' if kind else ''}{kind}: {detail}", hint=hint)
+    cause, hint = _OTHERS.get(error.errno or 0, ("", ""))
+    return CheckpointError(f"cannot write{', ' if cause else ''}{cause}: {detail}", hint=hint)
 
 
 def make_disk_full_error(directory: StoragePath, needed: int, free: int) -> DiskFullError:

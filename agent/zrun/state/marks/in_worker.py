@@ -43,10 +43,10 @@ class SeekingInit:
         for part in self.parts:
             if part["worker"] == worker:
                 # The owner is the object with the state_dict(): the dataset, or the one inside Accelerate's wrapper.
-                state = StreamState(stream_state.find_owner(info.dataset), stream_state.DATASET_MIB)
-                state.load(part)
-                state.note_loaded_attributes()  # notes which attributes the load has changed
-                self.restored = (state, part)
+                stream = StreamState(stream_state.find_owner(info.dataset), stream_state.DATASET_MIB)
+                stream.load(part)
+                stream.note_loaded_attributes()  # so that `end_pass` can undo the load
+                self.restored = (stream, part)
 
 
 class WorkerData:
@@ -57,7 +57,7 @@ class WorkerData:
 
     def __init__(self, info: Any, seeking: SeekingInit | None, generators: Mapping[str, Any]) -> None:
         self.used_generator_names: set[str] = set()
-        """The names of the generators that the worker has drawn from. worker_state.py adds to them."""
+        """worker_state.py adds each generator that the worker has drawn from."""
         self._info = info
         self._state: StreamState | None = None
         """None unless the dataset is a stream with a state_dict()."""
@@ -80,11 +80,15 @@ class WorkerData:
         return taken
 
     def end_pass(self) -> None:
+        """After an epoch, undo a loaded position, so that the next epoch starts at the stream's beginning."""
         if self._state is not None:
             self._state.end_pass()
 
     def changed_counters(self) -> list[str]:
-        """Return the integers of a map-style dataset that have changed since the last call. No resume restores them."""
+        """Name the integer attributes of a map-style dataset that have changed since the last call.
+
+        An example is `self.calls += 1` in `__getitem__`. No resume restores such a counter.
+        """
         if isinstance(self._info.dataset, IterableDataset):
             return []
         before = self._counters

@@ -32,7 +32,7 @@ class StateOffer:
         self.step = 0
         """The framework's step in the offered state, or 0 if none was offered."""
         self.accepted_state: Saved | None = None
-        """The state to restore. None if the training does not resume from zrun's state."""
+        """None if the training does not resume from zrun's state."""
         self._reason = NEWEST
         """Why the accepted state is preferred to the framework's checkpoint."""
         self._match = TrainingMatch.BEGINS
@@ -49,13 +49,13 @@ class StateOffer:
     def compare_trainings(self) -> tuple[str, TrainingMatch | None]:
         """Return this training's id, and its relation to the saved one, or None if rank 0 cannot tell. Collective."""
         sequence = self._sequence
-        is_leader = self._context.rank == 0
+        is_rank_zero = self._context.rank == 0
         ranks = sequence.open()
         self._newest_values = sequence.newest.run_state if sequence.newest is not None else {}
         saved_training_id = self._newest_values.get("training")
 
         # Only rank 0 has the record of earlier attempts' trainings, so it decides for all.
-        match = self._match_on_rank_zero(saved_training_id) if is_leader else None
+        match = self._match_on_rank_zero(saved_training_id) if is_rank_zero else None
         training_id, match = ranks.broadcast_from_rank_zero([self._framework_checkpoints.id, match])
         if match is None:
             return training_id, None
@@ -71,23 +71,24 @@ class StateOffer:
         return checkpoints.match(saved_training_id)
 
     def make(self, training_id: str) -> Candidate | None:
-        """Return the newest state if this training continues it."""
+        """Return the newest state if this training continues it. Otherwise rank 0 deals with the unused state."""
         newest = self._newest_values
         is_same_training = newest.get("training") == training_id
         if is_same_training and self._match is TrainingMatch.CONTINUES:
             self.step = newest["step"]
             return Candidate(_STATE, newest["step"], Origin.STATE, newest["attempt"])
 
-        is_leader = self._context.rank == 0
-        if is_leader and self._match is TrainingMatch.ABANDONS:  # it replaces the saved training
+        is_rank_zero = self._context.rank == 0
+        if is_rank_zero and self._match is TrainingMatch.ABANDONS:  # it replaces the saved training
             self._context.report_risk(
                 NOT_RESUMED,
                 f"a restart began a training that does not match the one that zrun saved at step {newest['step']}",
                 "Keep the model and the learning rate the same in every attempt, and give each training of a script "
                 "its own output directory.",
             )
-        elif is_leader and is_same_training:
-            # The script asks for another starting point, so a later restart must not return to the saved state.
+        elif is_rank_zero and is_same_training:
+            # The script asks for another starting point, such as an older checkpoint. So a later restart must not
+            # return to the saved state.
             reject_earlier_states()
         return None
 
@@ -109,7 +110,10 @@ class StateOffer:
             context.say(f"{message}, because {self._reason}")
 
     def report_lost_state(self, *, is_saving: bool) -> None:
-        """Report a training that begins at step 0, although zrun had saved more of it."""
+        """Report a training that begins at step 0, although zrun had saved more of it.
+
+        `is_saving` says whether zrun keeps this training's state at all.
+        """
         context = self._context
         starts_over = is_saving and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
         had_state = self._had_state()

@@ -66,7 +66,9 @@ class SaveReports:
         self._context.print_warning(f"the save at step {step} failed; training continues: {error}{hint}")
 
     def report_delay(self, saved: SaveResult | None, interval_s: float, waited_s: float) -> None:
-        """Note that a save, due `interval_s` after the previous one began, has waited for that one to be `saved`.
+        """Note that a save had to wait `waited_s` for the previous one, whose result is `saved`.
+
+        It was due `interval_s` after the previous one began.
 
         Warn about slow saves once, and again whenever they become 50% slower.
         """
@@ -95,7 +97,7 @@ class SaveReports:
 
     def report_unrestorable_changes(self, misfits: list[str]) -> None:
         """Report the changes to the model's parameters that would keep a restarted script from loading a save."""
-        if not self._training.uses_session:  # its audit reports this
+        if not self._training.uses_session:  # a Session reports such changes itself, in its audit of the state
             self._context.report_risk(
                 "model-changed",
                 f"a restarted script could not load zrun's state, because {format_list(misfits, 3)} during training",

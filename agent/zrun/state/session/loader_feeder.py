@@ -42,7 +42,7 @@ class LoaderFeeder(Feeder):
         self._inherited: list[str] = []
         """The batches that were quarantined by another job, from whose checkpoint this job has started."""
         self._epochs_ended = -1
-        """How many epochs of a stream had ended when `data_order_file.json` was last written, or -1 before the first write."""
+        """How many epochs of a stream had ended when data.json was last written, or -1 before the first write."""
         self._shares: Generator[Share, None, None] | None = None
 
     def attach(self, replica: DataParallel, rank: int, world_size: int, *, epoch_loop: bool) -> dict[str, Any]:  # noqa: ARG002
@@ -140,12 +140,12 @@ class LoaderFeeder(Feeder):
         return share
 
     def _write_data_file(self) -> None:
-        """Write the run's `data_order_file.json` for `zrun batches`, at the start and after each epoch of a stream."""
-        ended = self.loader.epochs_ended
-        if self._rank != 0 or ended == self._epochs_ended or not (run := env.get(env.RUN_DIR)):
+        """Write the run's data.json for `zrun batches`, at the start and after each epoch of a stream."""
+        epochs_ended = self.loader.epochs_ended
+        if self._rank != 0 or epochs_ended == self._epochs_ended or not (run_dir := env.get(env.RUN_DIR)):
             return
-        self._epochs_ended = ended
+        self._epochs_ended = epochs_ended
         try:
-            atomic_files.write_json(RunFolder(Path(run)).data_order_file, self.loader.facts().to_dict())
+            atomic_files.write_json(RunFolder(Path(run_dir)).data_order_file, self.loader.facts().to_dict())
         except OSError as error:  # not fatal: each checkpoint has the same information
             self._context.warn(f"cannot write data.json, which `zrun batches` needs: {error}")

@@ -74,7 +74,7 @@ def _fetch(original: Callable[..., Any], fetcher: Any, indices: Any) -> Any:
                 mark(error, indices)
             elif isinstance(indices, _TrackedIndices) and indices.is_being_read():
                 mark(error, indices.current())
-            else:
+            else:  # no single sample is known, as when `collate_fn` has raised
                 vars(error)[BATCH_MARK] = as_numbers(indices)
         raise
     finally:

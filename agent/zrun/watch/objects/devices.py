@@ -31,7 +31,7 @@ def synchronize(devices: Iterable[torch.device]) -> None:
 
 
 def record_event(device: torch.device, event: Any = None) -> Any:
-    """Record a new event, or an earlier result for the same device, on the device's current stream.
+    """Record an event on the device's current stream. To reuse one, pass the `event` that an earlier call returned.
 
     Up to torch 2.14, `torch.Event` and `torch.accelerator.synchronize` switch back to the current device in a way that
     creates a context there. In a script that never calls `set_device`, that is rank 0's GPU.
@@ -55,10 +55,10 @@ def bind_thread(device: torch.device) -> None:
     if device.type != "cuda":
         return
     if torch.version.hip:
-        exchange = ctypes.CDLL("libamdhip64.so").hipThreadExchangeStreamCaptureMode
+        set_capture_mode = ctypes.CDLL("libamdhip64.so").hipThreadExchangeStreamCaptureMode
     else:
-        exchange = ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
-    if code := exchange(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))):
+        set_capture_mode = ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+    if code := set_capture_mode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))):
         raise OSError(f"the driver refused to set the thread's capture mode (error {code})")
 
 

@@ -31,7 +31,11 @@ class Replication(StrEnum):
 
 @dataclass(slots=True)  # not frozen, which would triple the cost of making one
 class Shard:
-    """One rank's part of a tensor. `local` is the live tensor, on any device, which loading fills in place."""
+    """One rank's part of a tensor. `local` is the live tensor, on any device, which loading fills in place.
+
+    If two ranks split the rows of an 8 x 3 tensor, rank 1 has the `shape` (8, 3), the `offsets` (4, 0), and a `local`
+    tensor of 4 x 3.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -41,7 +45,6 @@ class Shard:
 
     @classmethod
     def from_whole_tensor(cls, name: str, tensor: torch.Tensor) -> "Shard":
-        """Return a shard that covers all of a plain tensor."""
         return cls(name, tuple(tensor.shape), (0,) * tensor.dim(), tensor, Replication.OWN)
 
     @property

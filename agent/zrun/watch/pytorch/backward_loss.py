@@ -54,11 +54,11 @@ class BackwardLoss:
         self.backward_count = 0
         """The backward passes of a plain loop's training. It stays 0 while the feature is off."""
         self.last_unscaled_loss: torch.Tensor | None = None
-        """The unscaled scalar of the last backward pass, until its update is done."""
+        """None once its update is done."""
 
         self._in_backward = False
-        # Updates are numbered by `_steps.step_call_count`, the count of finished `optimizer.step()` calls. After six such calls,
-        # the next backward passes and the `optimizer.step()` that applies them all belong to update 6.
+        # Updates are numbered by the count of finished `optimizer.step()` calls. After six such calls, the next
+        # backward passes and the `optimizer.step()` that applies them all belong to update 6.
         self._summed_update: int | None = None
         """The update whose sum is open: it has scalars in the queue, but no end mark yet."""
         self._entered_update: int | None = None
@@ -99,7 +99,7 @@ class BackwardLoss:
         The training thread does the first, `at_boundary` of a step or phase. The watcher's thread does the second, so
         that training does not wait for a write. Once the script has ended, nothing is held back.
         """
-        if self._rank.has_script_ended:  # the script has ended
+        if self._rank.has_script_ended:
             if at_boundary:
                 self._guarded(self._flush)
             self._recorder.flush(older_than_s=0.0)
@@ -173,6 +173,7 @@ class BackwardLoss:
         if not isinstance(roots, list | tuple):
             roots = (roots,)
         for root in roots:
+            # A root that is no scalar, as in `activations.backward(gradient)`, adds nothing to the recorded loss.
             if is_loss(root):
                 # `scalars` maps names to values. It has the key BACKWARD_LOSS if the unscaled loss is known.
                 scalars = self.scaling.describe(root)
@@ -197,7 +198,7 @@ class BackwardLoss:
         self._reports.submit(step, {})  # the end mark
 
     def _flush(self) -> None:
-        if is_capturing():
+        if is_capturing():  # asking the device for the values would invalidate the script's CUDA graph
             return
         if self._rank.has_script_ended:
             self._end_uncounted_update()
@@ -233,7 +234,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 
 def install_scaling(patches: Patches, _rank: RankContext) -> None:
     """Follow another library's loss scaling, in its methods `scale` and `backward`."""
-    if not _installed:
+    if not _installed:  # the recording of the loss is switched off
         return
     loss = _installed[0]
     for target in patches.targets(Kind.WRAPPER):

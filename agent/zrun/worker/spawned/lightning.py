@@ -49,7 +49,7 @@ class OwnRanks:
     def find_obstacle(self) -> str:
         """Return why this process cannot go on as rank 0 of several, or ""."""
         rank = self._rank
-        if rank.heartbeat is None:
+        if rank.heartbeat is None:  # only the script's own process has one
             return "it is a child of the script"
         if framework_steps_of(rank).has_begun or (rank.settings.capture_loop and rank.heartbeat.completed_step()):
             return "it has already trained on one device"  # zrun's states of this job are those of a single rank
@@ -73,7 +73,6 @@ class OwnRanks:
         script_children.added_ranks.update(self._pids)
         env.drop(env.INVITATION)  # no further child of the script may become a rank
         self._rank.world_size = len(self._pids) + 1
-        # Ask the agent to watch each new process as a rank.
         for number, pid in enumerate(self._pids, 1):
             admission.register_with_agent(self._rank, pid, number, self._rank.world_size, rendezvous=None)
 

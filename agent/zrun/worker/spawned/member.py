@@ -42,6 +42,7 @@ from zrun.worker.startup import output
 _ADMISSION_S: Final = 10.0
 """The training goes on after this long, even if the agent has not answered."""
 _ONLY_FOR_THE_SCRIPT: Final = ("exec", "invitation", "workers", "spawned-workers", "launcher-variables", "boot-phase")
+"""The features that only the script's own process needs, such as those that prepare its children."""
 # The features of the hook table that a new rank installs.
 _RANK_FEATURES: Final = [
     name
@@ -134,12 +135,13 @@ class Membership:
 
         rank = child.new_context(start, number, size)
         rank.has_joined = True
-        # zrun predicts whether an exception is fatal from the frames up to `script_caller`. Naming a function that
-        # is in no later stack turns that prediction off.
+        # zrun predicts whether an exception is fatal from the frames up to `script_caller`, its own function that has
+        # called the script. This process has no such frame. Naming a function that is in no later stack turns that
+        # prediction off.
         rank.script_caller = Membership.join.__code__
         self._rank = rank
 
-        # `register_with_agent` creates a heartbeat block, and tells the agent of the new rank.
+        # Registering also creates the rank's heartbeat block.
         rank.heartbeat = HeartbeatWriter(
             admission.register_with_agent(rank, self.pid, number, size, admission.current_rendezvous())
         )
@@ -167,6 +169,7 @@ class Membership:
     def end(self, error: BaseException | None) -> None:
         """Report how the process's function or script has ended."""
         rank = self._rank
+        # A helper has nothing to report. A rank may get here twice: when its function is over, and at its exit.
         if rank is None or rank.heartbeat is None or rank.has_script_ended:
             return
         if isinstance(error, SystemExit) and error.code and error.__context__ is not None:

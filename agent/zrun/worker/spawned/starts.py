@@ -57,7 +57,7 @@ def install(patches: Patches, rank: RankContext) -> None:
 def install_invitation(patches: Patches, rank: RankContext) -> None:
     """Let the script's children become ranks, if the script is a command that runs as its job's only rank."""
     if rank.world_size > 1 or not env.get(env.COMMAND):
-        env.drop(env.INVITATION)
+        env.drop(env.INVITATION)  # so that no child follows an inherited invitation
         return
     env.put(env.INVITATION, str(Path(env.get(env.SHM_DIR), "invitation")))
     # Bring the invitation up to date at each audit event that starts a process.
@@ -75,6 +75,7 @@ class _Spawner:
         self._is_inviting = False
 
     def start(self, original: Callable[..., Any], process: Any, /) -> Any:
+        """Wrap `Process.start`. `worker_start` is None for a process that is no worker."""
         worker_start = self._guard.wrap(self._new_workers.prepare)(process)
         self.invite()
 
@@ -114,10 +115,10 @@ class _Spawner:
                 draft.replace(invitation)
 
     def after_fork(self) -> None:
-        if (start := _starting.worker) is not None:
+        if (worker_start := _starting.worker) is not None:
             _starting.worker = None  # the worker never returns from `start`, and may fork again
             with self._guard:
-                set_up(start)
+                set_up(worker_start)
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,15 +137,15 @@ class _RunsOnUnpickling:
 
 
 def install_preparation(patches: Patches, rank: RankContext) -> None:
-    """For the start methods spawn and forkserver."""
+    """Add zrun's part to the data that the start methods spawn and forkserver pickle for a new process."""
     guard = Guard("preparation of the script's workers", rank.warn)
 
     def preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         data = original(*args, **kwargs)
-        start = _starting.worker
-        if start is not None or _starting.may_save or _starting.may_join:
+        worker_start = _starting.worker
+        if worker_start is not None or _starting.may_save or _starting.may_join:
             with guard:
-                pickled_start = None if start is None else pickle.dumps(start)
+                pickled_start = None if worker_start is None else pickle.dumps(worker_start)
                 # multiprocessing ignores this key, but the new process has to unpickle its value.
                 data["zrun"] = _RunsOnUnpickling(
                     own_modules.OWN_PATH, own_modules.shadowing_dirs, pickled_start, _starting.may_save

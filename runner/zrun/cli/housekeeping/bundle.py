@@ -91,6 +91,7 @@ def _tail(path: Path, lines: int | None) -> str:
     try:
         with path.open("rb") as file:
             start = file.seek(max(0, os.fstat(file.fileno()).st_size - _LARGEST_FILE))
+            # A read that begins inside the file probably begins inside a line, so drop that one.
             whole_lines = file.read(_LARGEST_FILE).splitlines(keepends=True)[1 if start else 0 :]
     except OSError as error:
         return f"not readable: {error.strerror}\n"

@@ -60,7 +60,7 @@ class FirstNodeJob:
     token: str
     run_dir: Path
     submitted_at: str | None
-    """The time of submission. It changes if the first node loses its run directory, and so begins a new journal."""
+    """This changes if the first node loses its run directory, and so begins a new journal."""
 
     def publish_coordinator(self, *folders: RunFolder) -> None:
         """Say where the coordinator is, except in the first node's own run directory."""
@@ -100,6 +100,7 @@ def wait_for_job(
                     node_access.report_locked_out(client, spec.name, node)
                 raise
 
+        # A node that is locked out gives up above instead, with the more exact error.
         if locked_out_at is None and time.monotonic() >= deadline:
             raise UnreachableError(
                 f"no job started at {rendezvous.host}:{rendezvous.port} within {rendezvous.timeout_s} s: "
@@ -144,6 +145,7 @@ def _log_in(spec: JobSpec, address: str, runs_dir: Path, tell: Callable[[str], N
     url = urlsplit(address)
     for token in _candidate_tokens(spec.name, url.hostname or "", url.port or 0, runs_dir):
         try:
+            # If the coordinator rejects this token, the loop goes on to the next.
             with suppress(NotAllowedError), Client(address, token) as client:
                 # A finished job is that of the previous command, whose coordinator is about to exit.
                 if (live := next((job for job in client.jobs() if job["state"] not in FINAL), None)) is None:

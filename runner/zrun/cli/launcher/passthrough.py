@@ -70,6 +70,7 @@ def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -
 
 def _split_filters(text: str) -> list[str]:
     """Split at commas. Two commas stand for a literal one, so "a,,b,c" becomes ["a,b", "c"]."""
+    # A NUL, which no argument can contain, holds the place of each literal comma during the split.
     return [part.replace("\0", ",") for part in text.replace(",,", "\0").split(",") if part]
 
 
@@ -135,7 +136,7 @@ class Passthrough:
         self._send({"job": pid})
 
     def keep_awake(self, now: float) -> None:
-        """Continue the process if it has long been stopped, since the ranks and this command wait for it."""
+        """Continue the process if it has long been suspended, since the ranks and this command wait for it."""
         self._waker.look([self._identity], now)
 
     def say(self, text: str, style: str | None = None) -> None:

@@ -174,10 +174,10 @@ class HeartbeatWriter:
         layout.U64.pack_into(self._map, layout.MEMORY_STEP, step + 1)  # plus one, so that 0 can mean "no snapshot"
 
     def forget_snapshot(self) -> None:
-        """Record that the snapshots are gone."""
         self.record_snapshot(-1, 0)  # this step is stored as 0
 
     def put_staged_bytes(self, size: int) -> None:
+        """Publish the size of the buffers into which this rank copies its state for a save."""
         self._map[layout.STAGED_BYTES : layout.STAGED_BYTES + layout.U64.size] = layout.U64.pack(size)
 
     def put_gpu_memory(self, memory: layout.GpuMemory) -> None:
@@ -186,6 +186,7 @@ class HeartbeatWriter:
             self._map[at : at + layout.U64.size] = layout.U64.pack(size)
 
     def put_state_bytes(self, size: int) -> None:
+        """Publish how much of the job's state a save of the script may copy to this node."""
         self._map[layout.STATE_BYTES : layout.STATE_BYTES + layout.U64.size] = layout.U64.pack(size)
 
     def put_device_wait(self, share: float | None) -> None:
@@ -212,7 +213,7 @@ class HeartbeatWriter:
             layout.U64.pack_into(self._map, layout.DEVICE_LOCK, lock + 1)
 
     def put_metrics(self, metrics: dict[str, Any]) -> None:
-        """Publish the metrics as JSON. An update larger than 640 bytes is ignored."""
+        """Publish the metrics as JSON. If that exceeds 640 bytes, the agent keeps seeing the previous ones."""
         raw = json.dumps(metrics).encode()
         if len(raw) > layout.METRICS_MAX:
             return
@@ -385,14 +386,16 @@ class HeartbeatWriter:
         """
         for _ in range(_MAX_READS):
             fields = layout.ORDER.unpack_from(self._map, layout.ORDER_AT)
-            lock, kind, signal, sequence, step, confirmed, deadline = fields
+            lock, kind, signal, sequence, step, confirmed_sequence, deadline = fields
             # The agent was not writing if the sequence lock is even, and has not changed during the read.
             is_consistent = not lock & 1 and layout.U64.unpack_from(self._map, layout.ORDER_AT)[0] == lock
             if is_consistent:
                 if not kind:
                     return None
-                # The agent confirms a request by storing its sequence number in `confirmed` too.
-                return StopRequest(layout.StopKind(kind), sequence, step, confirmed == sequence, deadline, signal)
+                # The agent confirms a request by storing its sequence number a second time.
+                return StopRequest(
+                    layout.StopKind(kind), sequence, step, confirmed_sequence == sequence, deadline, signal
+                )
         return None
 
     def read_stop_reason(self) -> str:

@@ -18,6 +18,7 @@ class RankSettings:
     resume: str = "auto"
     """auto | never | a path to one checkpoint folder or to a folder of them."""
     allow_changed: list[str] = field(default_factory=list)
+    """What may differ from the checkpoint in a resume, such as "code"."""
     keep_last: int = 3
     keep_every_steps: int | None = 1000
     fresh: bool = False
@@ -33,13 +34,15 @@ class RankSettings:
     sync_steps: list[int] = field(default_factory=list)
     """First and last step to synchronize with the device, to locate an asynchronous error; empty for none."""
     on_bad_loss: str = "off"
-    """off | skip | stop; a rank only asks whether it is off."""
+    """off | skip | stop"""
     bad_loss_factor: float | None = None
+    """A loss above this multiple of the recent median is bad too. With None, only a non-finite one is."""
     memory_every: str = "off"
     """The snapshot interval: auto, off, a number of steps, or seconds with the suffix `s`."""
     memory_overlap: bool = False
+    """Copy a GPU's snapshot during the next step."""
     strict: bool = False
-    """A resume risk is fatal."""
+    """Fail, instead of warning, when zrun finds something that a resume would get wrong."""
     seed_explicit: bool = False
     """The job file sets `seed`."""
     collective_s: float | None = None
@@ -47,6 +50,7 @@ class RankSettings:
     longest_wait_s: float | None = None
     """The longest wait in a collective that the watchdog can allow; None if it never ends a hang."""
     restart_args: list[str] = field(default_factory=list)
+    """Appended to the script's arguments once an earlier attempt has saved, such as `--resume last.pt`."""
     max_restarts: int = 0
     save_every_epochs: int | None = None
     save_every_auto: bool = False
@@ -61,7 +65,7 @@ class RankSettings:
     transient: list[str] = field(default_factory=list)
     """Attributes that are neither restored nor reported."""
     save_every_explicit: bool = False
-    """The job names an interval, which may equal the default."""
+    """The job sets `checkpoint.every`, which may equal the default."""
     save_at: int | None = None
     """Save after this step, because an earlier attempt raised an exception before it completed another."""
     limited_fields: list[str] = field(default_factory=list)

@@ -52,6 +52,6 @@ def longest_wait_s(watchdog: Watchdog) -> float | None:
 
 def _longest_phase_s(watchdog: Watchdog) -> float:
     """Return the longest limit of any phase that counts for a wait, whether the job file sets it or it is learned."""
-    steps = (watchdog.first_step_s, watchdog.step_s, watchdog.min_step_s)
-    others = (watchdog.setup_s, watchdog.eval_s, watchdog.save_s, watchdog.exit_s, *watchdog.phases_s.values())
-    return max(_LONGEST_LEARNED_S, *(seconds or 0.0 for seconds in (*steps, *others)))
+    step_limits = (watchdog.first_step_s, watchdog.step_s, watchdog.min_step_s)
+    other_limits = (watchdog.setup_s, watchdog.eval_s, watchdog.save_s, watchdog.exit_s, *watchdog.phases_s.values())
+    return max(_LONGEST_LEARNED_S, *(seconds or 0.0 for seconds in (*step_limits, *other_limits)))

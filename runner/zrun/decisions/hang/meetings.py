@@ -29,8 +29,8 @@ def consider_meetings(
 ) -> Diagnosis:
     """Return a proved mismatch if there is one. Otherwise, move the blame from ranks in a meeting to absent ranks.
 
-    `positions` says how many meetings each rank has `completed`. Its `channel` identifies the rank's current meeting,
-    and is 0 if the rank is in none that is counted.
+    `positions` says how many meetings each rank has `completed`. Its `channel` identifies the rank's current meeting.
+    That is 0 outside a meeting, and also in one that a rank may leave before all have arrived, which proves nothing.
     """
     in_meeting = [observed for observed in live_ranks if observed.row.is_in_meeting]
     if not in_meeting:
@@ -49,7 +49,7 @@ def consider_meetings(
 def _reconsider_blame(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> Diagnosis:
     """Correct a diagnosis that blames a rank in a meeting, although that rank is waiting for absent ones.
 
-    A rank is `awaits_peers_or_device` if it waits in a meeting, in a collective or for a stalled GPU.
+    An absent rank may itself be *blocked*: it waits in a collective, or for a stalled GPU.
     """
     absent = [observed for observed in live_ranks if not observed.row.is_in_meeting]
     absent_and_blamed = [culprit for culprit in diagnosis.culprits if not culprit.row.is_in_meeting]
@@ -71,7 +71,8 @@ def _reconsider_blame(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) 
 def _are_comparable(live_ranks: Sequence[ObservedRank], positions: Mapping[int, MeetingPosition]) -> bool:
     """Return whether all ranks are blocked after the same number of meetings, as a proof requires.
 
-    A rank that is not blocked may be saving. One with fewer meetings is about to leave its last.
+    A rank that is not blocked may be saving, and still arrive. One that has completed fewer meetings than the others
+    is about to leave the meeting that they have already left.
     """
     if not all(
         observed.awaits_peers_or_device and observed.no_progress_s >= _SETTLED_S and observed.rank in positions
@@ -131,11 +132,11 @@ def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
     least: dict[int, int] = {}
     for observed in ranks:
         # A rank's `group_positions` are its newest collective in each process group, the most recent last.
-        for standing in observed.group_positions:
+        for newest in observed.group_positions:
             # The heartbeat keeps only the last RING_SLOTS collectives, and reports a group without any of them at 0.
-            is_forgotten = not standing.sequence and observed.row.collectives_entered > RING_SLOTS
+            is_forgotten = not newest.sequence and observed.row.collectives_entered > RING_SLOTS
             if not is_forgotten:
-                least[standing.group] = min(standing.sequence, least.get(standing.group, standing.sequence))
+                least[newest.group] = min(newest.sequence, least.get(newest.group, newest.sequence))
     return least
 
 

@@ -16,13 +16,13 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
     if spec is None:
         raise AssertionError("cannot build a launch plan without a job spec")
 
-    head = current.assignments[0]
+    first_node = current.assignments[0]
     return LaunchPlan(
         attempt=current.number,
         node_rank=assignment.node_rank,
         nnodes=len(current.assignments),
         nproc=assignment.nproc or _nproc(job),
-        master_addr="127.0.0.1" if len(current.assignments) == 1 else head.address or head.node,
+        master_addr="127.0.0.1" if len(current.assignments) == 1 else first_node.address or first_node.node,
         # The first node gets 0 and chooses the store's port. The others get the port that it has reported.
         master_port=current.master_port if assignment.node_rank else 0,
         peers=current.assignment_index.peers,

@@ -11,16 +11,19 @@ from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 
 
 def resume(context: EventContext, command: Command, who: str) -> None:
-    """Resume a finished job, or apply a changed job file to an unfinished job from its next attempt on."""
+    """Resume a finished job, or apply a changed job file to an unfinished job from its next attempt on.
+
+    `who` is appended to the messages, and names the sender of the command.
+    """
     job = context.job
-    before = context.spec
+    old_spec = context.spec
     has_new_spec = _update_spec(context, command)
     has_rollback = roll_back(context, command)
     if not (job.has_ended or has_new_spec or has_rollback):
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return
 
-    _set_starting_point(context, command, before)
+    _set_starting_point(context, command, old_spec)
     # A resume gives another chance to the nodes that the job has been avoiding.
     for node in job.nodes.values():
         node.unfit = node.excluded = ""
@@ -30,17 +33,17 @@ def resume(context: EventContext, command: Command, who: str) -> None:
         _reopen(context, who)
 
 
-def _set_starting_point(context: EventContext, command: Command, before: JobSpec) -> None:
-    """Decide where the next attempt resumes from. `before` is the job file that applied until this command."""
+def _set_starting_point(context: EventContext, command: Command, old_spec: JobSpec) -> None:
+    """Decide where the next attempt resumes from. `old_spec` is the job file that applied until this command."""
     job = context.job
     # This is "auto", "never" or a checkpoint's path, or "" if the user has asked for no new starting point.
-    begin_from = _resume_from(context.spec, before, command)
+    begin_from = _resume_from(context.spec, old_spec, command)
     # If zrun has skipped a step for bad data, and the cause was a bug, go back before that step.
     repeat_lifted_step(context, has_other_start=(begin_from or job.resume) != "auto")
     if begin_from or job.has_ended:
         # The requested starting point stays in effect until this launch commits a checkpoint.
         job.resume = begin_from or job.resume
-        job.launched_after = job.attempt
+        job.launched_after = job.attempt  # the attempts so far now belong to earlier launches
     if begin_from and begin_from != "auto":
         # The user goes back on purpose. Reset the highest step reached, so that the repeated steps count as progress.
         job.best_step = next((saved.step for saved in job.checkpoints if saved.path == begin_from), 0)
@@ -62,20 +65,20 @@ def _update_spec(context: EventContext, command: Command) -> bool:
     """Adopt the job file that came with a resume, and return whether it differs."""
     requested = command.options.get("spec")
     spec = spec_from_dict(requested) if isinstance(requested, dict) else context.spec
-    before = context.spec
-    if spec == before:
+    old_spec = context.spec
+    if spec == old_spec:
         return False
 
-    old = spec_to_dict(before)
-    new = spec_to_dict(spec)
+    old_fields = spec_to_dict(old_spec)
+    new_fields = spec_to_dict(spec)
     context.job.spec = spec
-    if spec.setup != before.setup:
+    if spec.setup != old_spec.setup:
         context.job.setup_done.clear()
-    context.record("job-changed", fields=[name for name, value in new.items() if value != old.get(name)])
+    context.record("job-changed", fields=[name for name, value in new_fields.items() if value != old_fields.get(name)])
     return True
 
 
-def _resume_from(spec: JobSpec, before: JobSpec, command: Command) -> str:
+def _resume_from(spec: JobSpec, old_spec: JobSpec, command: Command) -> str:
     """Return the newly requested starting point, or "".
 
     The job file's `checkpoint.resume` counts only if it has changed. Otherwise each resume would go back to the
@@ -84,4 +87,4 @@ def _resume_from(spec: JobSpec, before: JobSpec, command: Command) -> str:
     requested = command.options.get("resume")
     if isinstance(requested, str):
         return requested
-    return spec.checkpoint.resume if spec.checkpoint.resume != before.checkpoint.resume else ""
+    return spec.checkpoint.resume if spec.checkpoint.resume != old_spec.checkpoint.resume else ""

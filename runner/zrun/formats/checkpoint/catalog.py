@@ -139,7 +139,10 @@ def _runs(pieces: Sequence[Piece]) -> list[Run]:
 
 
 def _between(indices: range, first: int, step: int, low: int, high: int) -> range:
-    """Those of `indices` for which low <= first + index * step <= high."""
+    """Return those of `indices` for which low <= first + index * step <= high.
+
+    Of the values 0, 100, 200, ..., those from 150 to 320 have the indices range(2, 4).
+    """
     if step == 0:
         return indices if low <= first <= high else range(0)
     if step < 0:

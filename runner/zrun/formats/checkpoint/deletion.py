@@ -20,6 +20,7 @@ class SavedState:
     """False if the storage returned an error, so that nothing else is known."""
     is_being_read: bool = False
     is_pinned: bool = False
+    """The user has marked it to be kept."""
     is_requested: bool = False
     """The user has asked for this save."""
     is_referred_to: bool = False

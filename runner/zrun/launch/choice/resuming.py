@@ -37,6 +37,7 @@ def resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
     job = run.job
     if run.occupying_slurm_status is not None:  # another Slurm job holds it
         return follow_or_refuse_held(request, run, run.occupying_slurm_status)
+    # With `--step`, even a run that has succeeded can go back to an earlier checkpoint.
     if run.state == JobState.SUCCEEDED and not request.has_step_option:
         raise UsageError(f"{job} has SUCCEEDED; there is nothing to resume", "leave out --resume to start over")
     if run.is_live:
@@ -53,17 +54,22 @@ def choose_for_bare_resume(
 ) -> RunChoice:
     """Choose for `--resume` without an id: the first candidate, unless that is ambiguous.
 
+    `task_runs` are the earlier runs of the job's name, in a Slurm array only this task's. The `candidates` are those
+    of them that had this command's arguments.
+
     Without any run to continue, start one, so that `--resume` can stay in a batch script or manifest.
     """
     if not candidates:
-        if other := next((run for run in task_runs if run.state != JobState.SUCCEEDED), None):
-            hint = f"--resume={other.job} continues the newest run of {request.name} with these arguments"
+        # The user may have changed an argument, and expect that unfinished run to continue. Do not start over.
+        if unfinished_run := next((run for run in task_runs if run.state != JobState.SUCCEEDED), None):
+            hint = f"--resume={unfinished_run.job} continues the newest run of {request.name} with these arguments"
             raise UsageError(f"--resume: this command has no run in {request.place}", hint)
         return RunChoice(None, "--resume: this command has no run yet")
 
     newest, match = candidates[0]
     unfinished = [run.job for run, _ in candidates if run.state != JobState.SUCCEEDED]
-    # Runs with other variables, or twins, may be the members of a sweep. Then the newest need not be the one meant.
+    # The runs may be the members of a sweep, as after `SEED=1 zrun ...` and `SEED=2 zrun ...`, or if one command ran
+    # twice at the same time (*twins*). Then the newest need not be the one meant.
     if len(unfinished) > 1 and (match.changed_variables or match.has_twin):
         listed = ", ".join(unfinished[:MOST_NAMED])
         raise UsageError(f"--resume could mean several runs: {listed}", "choose one with --resume=JOB")

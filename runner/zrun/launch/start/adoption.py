@@ -74,6 +74,7 @@ def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) ->
     )
     handle = _open_lock(directory)
     try:
+        # Each live command holds the lock shared, so an exclusive lock succeeds only once all of them have gone.
         retrying(fcntl.flock, handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except tenacity.RetryError:
         raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir") from None

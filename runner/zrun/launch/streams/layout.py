@@ -22,7 +22,10 @@ _SELECTION: Final = re.compile(r"[0-3]|\d{1,9}:[0-3](,\d{1,9}:[0-3])*", re.ASCII
 
 
 def parse_selection(text: str, ranks: int) -> list[int]:
-    """Return each local rank's streams as a bit mask, from `3` or `0:1,1:2`. Raises ValueError."""
+    """Return each local rank's streams as a bit mask: 1 is stdout, 2 stderr and 3 both. Raises ValueError.
+
+    For three ranks, `3` gives [3, 3, 3], and `0:1,1:2` gives [1, 2, 0].
+    """
     if not _SELECTION.fullmatch(text):
         raise ValueError(text)
     if ":" not in text:
@@ -42,7 +45,7 @@ class Layout:
     redirects: list[int]
     tee: list[int]
     shown: list[bool]
-    """From --local-ranks-filter."""
+    """Whether the rank's output may reach the console, by --local-ranks-filter."""
     log_dir: str = ""
     """This run's directory below --log-dir; empty if no file is written."""
     role: str = "default"
@@ -52,7 +55,7 @@ class Layout:
     hostname: str = ""
 
     def _entry(self, local_rank: int) -> int:
-        """Ranks that the script has added to its job are treated like the last one."""
+        """Return a rank's index in the lists. Ranks that the script has added to its job share the last one."""
         return min(local_rank, len(self.shown) - 1)
 
     def _is_written(self, local_rank: int, stream: int) -> bool:
@@ -75,6 +78,7 @@ class Layout:
         return f"{self._attempt_dir(source)}/filtered_{NAMES[source.stream]}.log"
 
     def _attempt_dir(self, source: Source) -> str:
+        # torchrun counts attempts from 0, and zrun from 1.
         return f"{self.log_dir}/attempt_{source.attempt - 1}"
 
     def prefix_of(self, source: Source) -> str:
@@ -91,7 +95,7 @@ class Layout:
         """
         chosen = []
         for rank in range(len(self.shown)):
-            direct = {stream for stream in NAMES if self.passes_through(rank, stream)}
-            out, err = (Channel.TERMINAL if stream in direct & terminals else Channel.PIPE for stream in NAMES)
-            chosen.append([out, Channel.STDOUT if merged and len(direct) == 2 else err])
+            passed_through = {stream for stream in NAMES if self.passes_through(rank, stream)}
+            out, err = (Channel.TERMINAL if stream in passed_through & terminals else Channel.PIPE for stream in NAMES)
+            chosen.append([out, Channel.STDOUT if merged and len(passed_through) == 2 else err])
         return chosen

@@ -43,7 +43,7 @@ class Supervision(ABC, Generic[C]):
     exited, or when a child cannot be kept running. Meanwhile it restores a deleted run directory, and has the job save
     before Slurm's time limit. A subclass says how children start and end.
 
-    Each child has a `pid`, which is 0 while it is not running, and `next_start_at`, the earliest time for its next start.
+    A child's `pid` is 0 while it is not running.
     """
 
     def __init__(self, folder: RunFolder, coordinator: C, agent: C, port: int) -> None:
@@ -55,7 +55,6 @@ class Supervision(ABC, Generic[C]):
         self.lock_descriptors: list[int] = []
         """The open descriptors that hold supervisor.lock."""
         self.coordinator_exit_signal = signal.SIGTERM
-        """The signal that makes the coordinator exit."""
         self.properly_started_children: set[str] = set()
         """The names of the children that have started properly at least once."""
         self.is_verdict_delivered = False
@@ -73,7 +72,7 @@ class Supervision(ABC, Generic[C]):
         self._restored = False
         """The run directory was deleted, and has been created again."""
         self._time_limit = TimeLimitWatch(folder, self.log)
-        # A pipe: a write to `_wakeup_write_fd` interrupts `wait`, which watches `_wakeup_read_fd`.
+        # A write to this pipe interrupts `wait`.
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     @abstractmethod
@@ -123,6 +122,7 @@ class Supervision(ABC, Generic[C]):
             try:
                 self.start_child(child)
             except OSError as error:
+                # Raising would end the job. While ranks may be training, it is better to try again later.
                 if not self._may_be_training():
                     raise
                 self.log(f"cannot start the {child.name} yet: {error}")
@@ -139,9 +139,9 @@ class Supervision(ABC, Generic[C]):
         if self.failure_reason:
             return True
 
-        if self.is_verdict_delivered and not self.agent.pid:  # the viewer already has the verdict
+        if self.is_verdict_delivered and not self.agent.pid:
             self.coordinator.signal(self.coordinator_exit_signal)
-        # Without a death, a pid of 0 only means that the coordinator has yet to be started.
+        # Before its first exit, a pid of 0 only means that the coordinator has yet to be started.
         return not self.coordinator.pid and self.coordinator.exit_count > 0 and self._is_job_final()
 
     def _is_job_final(self) -> bool:
@@ -149,8 +149,8 @@ class Supervision(ABC, Generic[C]):
 
         A coordinator that cannot write verdict.json, as on a full disk, reports the end by exiting with OVER_UNWRITTEN.
         """
-        over = self.coordinator.last_exit_code == OVER_UNWRITTEN or read_state(self.folder) in FINAL
-        return over and not self.folder.resume_request.exists()
+        has_job_ended = self.coordinator.last_exit_code == OVER_UNWRITTEN or read_state(self.folder) in FINAL
+        return has_job_ended and not self.folder.resume_request.exists()
 
     def _give_up_if_hopeless(self, now: float) -> None:
         """Set `failure_reason` in the two cases in which starting a child again cannot help."""
@@ -201,7 +201,7 @@ class Supervision(ABC, Generic[C]):
             self.port = 0
 
     def _tell_viewer_of_crashes(self, child: C, code: int | None) -> None:
-        """Set or clear `crash_loop`. The viewer is told at the lower limit, even if this child gets more tries."""
+        """Set or clear the viewer's message. It is set at the lower limit, even if this child gets more tries."""
         if self.failure_reason or self._is_job_final():
             return
         short_lives = child.restart_tracker.exits_since_reset

@@ -79,6 +79,7 @@ def coordinator(
         host=host,
         port=port,
         plain_http=plain_http,
+        # An embedded coordinator keeps its journal in the run directory, even if ZRUN_JOURNAL is set.
         journal=(journal or env.get(env.JOURNAL)) if directory else "",
         open_paths=OPEN_PATHS,
         tls=(tls_cert, tls_key) if tls_cert and tls_key else None,

@@ -39,8 +39,8 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
 
         # Whether the checkpoint directory may be used depends on the run that a launch would resume. Finding that run
         # takes the `additions`, which are what the options and this shell add to the job file.
-        readable = [path for path in env_files if path.is_file()]  # a pipe is empty by now
-        additions = JobInput.read(file, readable, overrides=overrides).additions(spec)
+        rereadable_files = [path for path in env_files if path.is_file()]  # a pipe is empty by now
+        additions = JobInput.read(file, rereadable_files, overrides=overrides).additions(spec)
         resumed_job = JobFile(default_runs_folder(file.parent), spec, additions=additions).find_resumable()
         check_checkpoints(
             spec.checkpoint,
@@ -87,7 +87,7 @@ class _WithCommand(click.Command):
         while index < len(args):
             word = args[index]
             if word.partition("=")[0] in ("--name", "--run", "--json", "--help", "-h"):
-                index += 2 if word in ("--name", "--run") else 1
+                index += 2 if word in ("--name", "--run") else 1  # `--name a` is two words, and `--name=a` one
             elif not has_file and _is_job_file(word, args[index + 1 :]):
                 index += 1
                 has_file = True

@@ -20,10 +20,10 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
     Returns immediately. Use `zrun wait` to wait until the job has stopped. A job in Slurm's queue is cancelled.
     """
     job = Job(target)
-    before = target.status()
+    status_before = target.status()
     if now:
         how = " immediately"
-    elif can_save(before):
+    elif can_save(status_before):
         how = " after a save"
     else:
         how = ", without a save by zrun"
@@ -31,7 +31,7 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
     if not job.stop(now=now):
         console.say(f"zrun: {job.id} is already {job.status().state}")
     # A status has the key `slurm_job` while Slurm holds the run, and no coordinator answers for it.
-    elif "slurm_job" not in before:
+    elif "slurm_job" not in status_before:
         console.say(f"zrun: stopping {job.id}{how}")
     elif job.status().finished:
         console.say(f"zrun: stopped {job.id}; Slurm job {job.slurm_id} does not continue it")
@@ -62,7 +62,7 @@ def restart(target: Target, as_json: bool) -> int:
     status = target.status()
     if status["state"] in FINAL or not status["live"]:
         raise UsageError(f"{target.job} is not live ({as_shown(status)['state']})", target.resume_hint())
-    if "slurm_job" in status:
+    if "slurm_job" in status:  # no coordinator answers, as while the job waits in Slurm's queue
         raise UsageError(f"{target.job} has no ranks to restart", target.resume_hint())
     with target.live_client() as client:
         client.send_command(target.job, "restart")

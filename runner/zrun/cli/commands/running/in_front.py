@@ -32,8 +32,8 @@ def with_command(settings: JobSpec, words: list[str], name: str | None) -> JobSp
 
 def pass_on_ignored_signals() -> None:
     """Have the job's ranks ignore what `nohup` or a script's `&` has this process ignore. The shim resets signals."""
-    of_the_terminal = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
-    if ignored := [str(int(number)) for number in of_the_terminal if signal.getsignal(number) is signal.SIG_IGN]:
+    terminal_signals = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
+    if ignored := [str(int(number)) for number in terminal_signals if signal.getsignal(number) is signal.SIG_IGN]:
         env.put(env.IGNORED_SIGNALS, " ".join(ignored))
 
 
@@ -71,7 +71,7 @@ def finish_host(folder: RunFolder | None, code: int) -> int:
     command_record.withdraw(folder)
     shutil.rmtree(folder.root, ignore_errors=True)
 
-    if not command_status.isdecimal():
+    if not command_status.isdecimal():  # the file was empty or unreadable
         return code
     # A command that zrun has ended may report only "preempted". The job's code then has the exact reason.
     is_ended_by_zrun = code in (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED)

@@ -2,6 +2,9 @@
 
 The first report is often only a symptom, such as a peer's broken connection. So the job stays in the stage SETTLING
 for a moment. Once `is_evidence_complete` holds, job/end.py has the ranks killed.
+
+Two fields of an incident concern hangs. `suspected` is the hang detector's report, and None for a plain crash. The flag
+`suspicion` says that the hang is still unconfirmed, so that the attempt is running on.
 """
 
 from typing import Final
@@ -105,21 +108,23 @@ def is_evidence_complete(context: EventContext) -> bool:
     if awaits_second_rank(job, incident):
         return False
 
-    own_failures = [failure for failure in incident.failures if failure.kind is not FailureKind.ENDED_BY_US]
+    # The exits of ranks that zrun itself has ended say nothing about the cause.
+    spontaneous_failures = [failure for failure in incident.failures if failure.kind is not FailureKind.ENDED_BY_US]
     # If every failure so far only follows from another, the cause has yet to be reported.
     if (
         incident.suspected is None
-        and own_failures
-        and all(root_cause_weight(failure) is Weight.ECHO for failure in own_failures)
+        and spontaneous_failures
+        and all(root_cause_weight(failure) is Weight.ECHO for failure in spontaneous_failures)
     ):
         return False
-    names = job.latest_attempt.nodes if job.latest_attempt is not None else ()
+    node_names = job.latest_attempt.nodes if job.latest_attempt is not None else ()
     # The order does not change the result. If the nodes report in their order, `all` ends sooner in reverse.
-    return all(_has_reported_evidence(job, incident, job.nodes[name]) for name in reversed(names))
+    return all(_has_reported_evidence(job, incident, job.nodes[name]) for name in reversed(node_names))
 
 
 def _has_reported_evidence(job: Job, incident: Incident, node: Member) -> bool:
     """Return whether no more is expected from the node: its stacks after a suspected hang, and else its failures."""
+    # A lost node cannot report, and an idle one without processes has nothing left to report.
     if is_lost(job, node) or (node.doing is Doing.IDLE and is_down(job, node)):
         return True
     if incident.suspected is not None:
@@ -127,4 +132,4 @@ def _has_reported_evidence(job: Job, incident: Incident, node: Member) -> bool:
     # The node's state has arrived, but its list of failures has not yet.
     if node.doing is Doing.FAILED and not any(failure.node == node.name for failure in incident.failures):
         return False
-    return node.settled
+    return node.settled  # false while a rank is still unwinding, or exit codes are missing

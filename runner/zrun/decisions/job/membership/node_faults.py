@@ -56,7 +56,8 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
         return
 
     is_node_fault = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
-    # A `fenced` node was cleared by its scheduler, which is no fault of the node.
+    # A lost node is struck if the verdict blames the loss, or if its lease has expired (`silent`). A `fenced` node is
+    # not: its scheduler has cleared it, which is no fault of the node.
     lost_nodes = [
         node for node in incident.lost_nodes if (is_node_fault or job.nodes[node].silent) and not job.nodes[node].fenced
     ]
@@ -79,7 +80,7 @@ def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) ->
     if verdict is None or verdict.fault is not FaultClass.HANG:
         return False
 
-    if suspected is None:
+    if suspected is None:  # the hang detector has made no report, so there is only the verdict to go by
         return not names_culprit(verdict)
     # The suspects are only candidates, and are on several nodes.
     spans_nodes = suspected.ambiguous and suspected.node is None and suspected.kind not in _SOFTWARE_HANGS
@@ -122,7 +123,7 @@ def nodes_under_start_check(job: Job) -> tuple[str, ...]:
 def handle_start_checked(context: EventContext, event: NodesChecked) -> None:
     """Let the job start on the same nodes, whatever the result."""
     check = context.job.start_check
-    if check is None or START_CHECK not in context.job.timers:
+    if check is None or START_CHECK not in context.job.timers:  # the job has stopped waiting for this result
         return
     context.cancel_timers(START_CHECK)
     has_failure = bool(event.faulty or event.links or event.unclear)

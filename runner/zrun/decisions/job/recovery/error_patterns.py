@@ -37,7 +37,6 @@ class Occurrence(NamedTuple):
     @property
     def matching_failures(self) -> list[Failure]:
         """The failures of all ranks that had the same error in the same step, without the secondary ones."""
-        # `root_cause_weight` rates a failure as a likely cause, or as the mere effect of another rank's.
         cause = (_signature(self.failure), self.failure.step, root_cause_weight(self.failure))
         return [
             other
@@ -47,7 +46,7 @@ class Occurrence(NamedTuple):
 
     @property
     def is_on_different_data(self) -> bool:
-        """Whether the ranks in `matching_failures` had different data. Under tensor parallelism, for example, they may not."""
+        """Whether the ranks with this error had different data. Under tensor parallelism, ranks share a batch."""
         batches = {failure.batch for failure in self.matching_failures if failure.batch}
         sample_descriptions = {failure.data["samples"] for failure in self.matching_failures if failure.data}
         return len(batches) > 1 or len(sample_descriptions) > 1
@@ -74,7 +73,9 @@ def find_occurrences(job: Job, failure: Failure) -> list[Occurrence]:
 
 def _signature(failure: Failure) -> str:
     """Return a text that is equal for failures with the same error, whatever numbers their messages have."""
-    if failure.code == ErrorCode.DEVICE_ERROR:  # it surfaces at any line, or as an abort with a prefix
+    if failure.code == ErrorCode.DEVICE_ERROR:
+        # The same GPU error may surface at any line, or as an abort with another prefix. So only the message's end
+        # counts: of "CUDA error: device-side assert triggered", the part after the colon.
         message = summarize(failure.abort_message or failure.message or "")
         return mask_numbers(message.rpartition(": ")[2])
     return failure_signature(failure)
@@ -100,6 +101,7 @@ def is_in_first_step(job: Job, failure: Failure) -> bool:
     """Return whether the failure is in step 1 of a job that has never finished a step."""
     if job.best_step or any(attempt.has_trained or attempt.resumed_step for attempt in job.attempts):
         return False
+    # A plain loop shows no step before its first update, so there a batch is the only sign of step 1.
     return failure.data is not None or (failure.step == 1 and failure.phase in STEP_PHASES)
 
 
