@@ -21,9 +21,9 @@ _TYPES: Final = {
 }
 _PAGES: Final = {"/": "page.html", "/login": "login.html"}
 _PREFIX: Final = "/assets/"
-_CLASSIC: Final = frozenset({"login.js", "vendor/uplot.js"})
+_CLASSIC_SCRIPTS: Final = frozenset({"login.js", "vendor/uplot.js"})
 """Scripts that are not preloaded as modules."""
-_MODULES: Final = b"<!-- modules -->"
+_PRELOAD_PLACEHOLDER: Final = b"<!-- modules -->"
 OPEN_PATHS: Final = frozenset({"/login", *(_PREFIX + name for name in ("page.css", "login.js"))})
 """Files needed before login. They contain nothing secret."""
 
@@ -33,9 +33,9 @@ def dashboard_router() -> "APIRouter":
     from fastapi import APIRouter  # slow, and the coordinator needs OPEN_PATHS first
 
     contents = served_files()
-    modules = sorted(name for name in contents if name.endswith(".js") and name not in _CLASSIC)
+    modules = sorted(name for name in contents if name.endswith(".js") and name not in _CLASSIC_SCRIPTS)
     links = "\n  ".join(f'<link rel="modulepreload" href="{_PREFIX}{name}">' for name in modules)
-    contents["page.html"] = contents["page.html"].replace(_MODULES, links.encode())
+    contents["page.html"] = contents["page.html"].replace(_PRELOAD_PLACEHOLDER, links.encode())
 
     router = APIRouter(include_in_schema=False)
     for path, name in _PAGES.items():

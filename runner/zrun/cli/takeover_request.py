@@ -84,6 +84,7 @@ def _launchers_options(options: dict[str, str], context: CommandContext) -> dict
 
     If the command's job has several nodes, its rendezvous replaces the one in the options.
     """
+    # These two only tune how torchrun starts and watches its ranks, which is now zrun's task.
     options = {name: value for name, value in options.items() if name not in ("monitor-interval", "start-method")}
     if options.get("max-restarts") == "0":  # torchrun's default, which would turn off zrun's restarts
         del options["max-restarts"]

@@ -184,7 +184,8 @@ class Run:
                 code, in_time = self._launch(start, deadline)
                 launches += 1
                 # Relaunch with the same command after an injected preemption.
-                if code != Exit.PREEMPTED or launches > self._injector.preemption_count or not in_time:
+                was_preempted_by_drill = code == Exit.PREEMPTED and launches <= self._injector.preemption_count
+                if not (was_preempted_by_drill and in_time):
                     break
             seconds = time.monotonic() - started_at
         finally:
@@ -240,7 +241,7 @@ class Run:
                 run_trace = self._traces.read()
                 self._injector.inject_due_fault(run_trace)
                 self._on_progress(self._name, run_trace.done_by_all(run_trace.attempt))
-                if self._end_early():
+                if self._stop_if_steps_are_done():
                     return _stop(process, after_s=_STOPS_WITHIN_S), True
                 if deadline is not None and time.monotonic() > deadline:
                     return _stop(process), False
@@ -250,12 +251,15 @@ class Run:
             raise
         return int(process.returncode), True
 
-    def _end_early(self) -> bool:
+    def _stop_if_steps_are_done(self) -> bool:
         """Stop the job if it has done the steps that were asked for, and return whether it has."""
         steps = self._request.steps
         finished_traces = [trace for trace in self._traces.trainings() if steps and trace.is_past(steps)]
-        if not finished_traces or not self._injector.has_restarted_after_faults(finished_traces[0]):
+        if not finished_traces:
             return False
+        if not self._injector.has_restarted_after_faults(finished_traces[0]):
+            return False  # a fault in the last steps must still get its restart
+
         self._ended_early = True
         self._stop_job(finished_traces[0].job)
         return True

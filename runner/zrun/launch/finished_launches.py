@@ -31,7 +31,7 @@ from zrun.launch import launch_record
 from zrun.launch.identity.values import Identity
 from zrun.launch.launch_record import LaunchRecord
 
-_PASSES: Final = "passed-over"
+_SKIPS_FILE: Final = "passed-over"
 """A file in the run directory, with one line for each time that the launch was passed over."""
 _MOST_OUTPUT_FILES: Final = 10_000
 """How many files of an output folder are listed. If only a further one is gone, the launch is still skipped."""
@@ -113,10 +113,10 @@ class EarlierLaunch:
     def note_pass(self) -> None:
         """Tell the other nodes that the launch is skipped. They notice that `count_passes` has grown."""
         with suppress(OSError):
-            append_lines(self.folder.root / _PASSES, b"passed over\n")
+            append_lines(self.folder.root / _SKIPS_FILE, b"passed over\n")
 
     def count_passes(self) -> int:
-        return len(read_or_empty(self.folder.root / _PASSES).splitlines())
+        return len(read_or_empty(self.folder.root / _SKIPS_FILE).splitlines())
 
 
 def find_earlier(folder: RunFolder, node: str, old_command: str) -> EarlierLaunch | None:

@@ -63,7 +63,7 @@ def build_context(spec: JobSpec | None, runs_dir: Path | None) -> ModelContext:
         spec.python or default_python(),
         {**variables, **spec.env},
         _checkpoints(spec, folders),
-        _first_steps(folders),
+        _newest_measurements(folders),
     )
 
 
@@ -73,7 +73,7 @@ def _checkpoints(spec: JobSpec, folders: list[RunFolder]) -> Iterator[Checkpoint
         yield parse_location(spec.checkpoint.dir, folder.root)
 
 
-def _first_steps(folders: list[RunFolder]) -> list[dict[str, Any]]:
+def _newest_measurements(folders: list[RunFolder]) -> list[dict[str, Any]]:
     """Return the first-step measurements of the newest run that has them, as a list of at most one."""
     for folder in folders[:_MAX_RUNS]:
         if (measured := read_verdict(folder)["measured"]) is not None:

@@ -38,7 +38,7 @@ def probe_directory(folder: Path) -> dict[str, Any]:
     handle, name = tempfile.mkstemp(prefix=".zrun-doctor-", dir=place)
     try:
         rate, fsync_s = _measure_writes(handle, min(_MAX_BYTES, free // _SHARE))
-        locks = {kind: _locks(handle, name, kind) for kind in ("flock", "posix")}
+        locks = {kind: _does_lock_work(handle, name, kind) for kind in ("flock", "posix")}
     finally:
         os.close(handle)
         Path(name).unlink()
@@ -70,7 +70,7 @@ def _measure_writes(handle: int, max_bytes: int) -> tuple[float, float]:
     return written_bytes / write_s, time.monotonic() - sync_began
 
 
-def _locks(handle: int, name: str, kind: str) -> bool:
+def _does_lock_work(handle: int, name: str, kind: str) -> bool:
     """Whether a lock excludes another process. Without lock support, both get the lock or neither does."""
     lock = fcntl.flock if kind == "flock" else fcntl.lockf
     try:

@@ -75,7 +75,7 @@ class KeepaliveThread:
         self._fds: set[int] = set()
         self._lock = threading.Lock()
         self._ticked_at = time.monotonic()
-        self._over = threading.Event()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="beats", daemon=True)
         self._thread.start()
 
@@ -95,11 +95,11 @@ class KeepaliveThread:
         self._ticked_at = time.monotonic()
 
     def close(self) -> None:
-        self._over.set()
+        self._closed.set()
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._over.wait(BEAT_S):
+        while not self._closed.wait(BEAT_S):
             if time.monotonic() >= self._ticked_at + LOOP_STUCK_S:
                 continue  # the agent is stuck, and the shims must notice that
             with self._lock:
@@ -139,9 +139,9 @@ class ShimClient:
 
         self._clock = StallTolerantClock(time.monotonic())
         self._last_message_at = 0.0
-        self._leased = False
+        self._has_shared_lease = False
         """Whether the last `share_lease` has passed a lease, so that the shim must be told when it ends."""
-        self._lease_s = MAX_PAUSE_S
+        self._keepalive_timeout_s = MAX_PAUSE_S
         self.latest_spawn_id = 0
         """Messages about earlier spawns are stale."""
 
@@ -243,15 +243,15 @@ class ShimClient:
 
     def set_keepalive_timeout(self, lease_s: float) -> None:
         """Set how long the shim tolerates missing keepalives. The request calls that timeout a "lease"."""
-        self._lease_s = lease_s
+        self._keepalive_timeout_s = lease_s
         # With "outlive", a shim that has killed the ranks of a stalled agent stays, and keeps their snapshots.
         self._send({"do": "lease", "lease_s": lease_s, "outlive": True})
 
     def share_lease(self, state: LeaseState | None) -> None:
         """Tell the shim about the node's lease from the coordinator, so that it can renew it if the agent stalls."""
-        if state is not None or self._leased:
+        if state is not None or self._has_shared_lease:
             self._send({"do": "lease-state", "state": state})
-        self._leased = state is not None
+        self._has_shared_lease = state is not None
 
     async def close(self, limit_s: float = 8.0) -> None:
         """Ask the shim to kill the job's processes and exit, and wait up to `limit_s`."""
@@ -280,7 +280,7 @@ class ShimClient:
                 # the agent acknowledges that by sending the timeout again. This tells the agent's later requests from
                 # those that it sent without knowing of the kill.
                 if message["said"] == "ending" and message["stood_s"]:
-                    self.set_keepalive_timeout(self._lease_s)
+                    self.set_keepalive_timeout(self._keepalive_timeout_s)
         except (OSError, ValueError):
             pass  # reported below as "lost"
 

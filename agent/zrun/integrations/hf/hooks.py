@@ -152,12 +152,12 @@ def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = N
     _wrap_replaced_methods()
     call = features.call_class(trainer, resume_from_checkpoint, features.create_loop)
     # `running` chooses the checkpoint that Trainer is to load, and lists the call in `calls` while it lasts.
-    with call.running(features.calls) as checkpoint, _wrapping_own_step(type(trainer)):
+    with call.running(features.calls) as checkpoint, _wrapping_overridden_step(type(trainer)):
         return original(trainer, checkpoint, *args, **kwargs)
 
 
 @contextmanager
-def _wrapping_own_step(trainer_class: type) -> Iterator[None]:
+def _wrapping_overridden_step(trainer_class: type) -> Iterator[None]:
     """Put the wrapper of `training_step` on a subclass's override too, which need not call Trainer's."""
     patches = features.patches.get("trainer-metrics")
     if patches is None or features.training_step is None or not patches.uses("Trainer.training_step"):

@@ -17,7 +17,7 @@ _LIMIT_HINTS: Final = {
 }
 _VANISHED: Final = ("the file system is gone", "mount it again; saving then resumes automatically")
 _NO_ACCESS: Final = ("not allowed to write", "let the job's user write there, or point checkpoint.dir elsewhere")
-_OTHERS: Final = {
+_CAUSES_AND_HINTS: Final = {
     errno.EROFS: (
         "",
         "check dmesg for a disk error; mount it writable, or move checkpoint.dir",
@@ -56,7 +56,7 @@ def explain_error(error: OSError, path: StoragePath) -> CheckpointError:
     detail = f"{error.strerror or error} at {where} ({describe_free_space(Path(str(where)))})"
     if is_full(error):
         return DiskFullError(f"disk full: {detail}", hint=_LIMIT_HINTS.get(error.errno or 0, _SPACE_HINT))
-    cause, hint = _OTHERS.get(error.errno or 0, ("", ""))
+    cause, hint = _CAUSES_AND_HINTS.get(error.errno or 0, ("", ""))
     return CheckpointError(f"cannot write{', ' if cause else ''}{cause}: {detail}", hint=hint)
 
 

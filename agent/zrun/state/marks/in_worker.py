@@ -59,20 +59,20 @@ class WorkerData:
         self.used_generator_names: set[str] = set()
         """worker_state.py adds each generator that the worker has drawn from."""
         self._info = info
-        self._state: StreamState | None = None
+        self._stream: StreamState | None = None
         """None unless the dataset is a stream with a state_dict()."""
         self._counters: dict[str, int] = {}
 
         if seeking is not None and seeking.restored is not None:
-            self._state, part = seeking.restored
+            self._stream, part = seeking.restored
             self.used_generator_names = stream_state.restore_generators(part, generators)
         elif isinstance(info.dataset, IterableDataset) and (owner := stream_state.find_owner(info.dataset)) is not None:
-            self._state = StreamState(owner, stream_state.DATASET_MIB)
+            self._stream = StreamState(owner, stream_state.DATASET_MIB)
 
     def take_state(self, generators: States) -> TakenState:
         """Return this worker's part of a mark. It omits unused generators, which a new worker has in the same state."""
-        assert self._state is not None
-        taken = self._state.take(
+        assert self._stream is not None
+        taken = self._stream.take(
             {name: state for name, state in generators.items() if name in self.used_generator_names}
         )
         if taken.part is not None:
@@ -81,8 +81,8 @@ class WorkerData:
 
     def end_pass(self) -> None:
         """After an epoch, undo a loaded position, so that the next epoch starts at the stream's beginning."""
-        if self._state is not None:
-            self._state.end_pass()
+        if self._stream is not None:
+            self._stream.end_pass()
 
     def changed_counters(self) -> list[str]:
         """Name the integer attributes of a map-style dataset that have changed since the last call.

@@ -73,8 +73,12 @@ class SaveReports:
         Warn about slow saves once, and again whenever they become 50% slower.
         """
         self._waited_s += waited_s
-        if saved is None or self._waited_s < _WAITED_S or saved.seconds <= self._warning_ratio * interval_s:
+        if saved is None or self._waited_s < _WAITED_S:
             return
+        if saved.seconds <= self._warning_ratio * interval_s:
+            return
+
+        # After a warning of a save that took 4 intervals, the next one needs a save of more than 6.
         self._warning_ratio = 1.5 * saved.seconds / interval_s
         where = f"the disk of {self._directory}" if isinstance(self._directory, Path) else str(self._directory)
         self.warn_on_rank_zero(

@@ -111,7 +111,9 @@ def _placement_of(name: str, tensor: Any) -> _Placement:
     if any(placement.is_partial() for placement in tensor.placements):
         raise CheckpointError(f"{name} is a DTensor with a pending sum (Partial); it has no value to save yet")
     mesh_shape = tuple(tensor.device_mesh.shape)
-    placement = _Placement(tuple(tensor.shape), shard_offsets(name, tensor, mesh_shape), _copies(math.prod(mesh_shape)))
+    placement = _Placement(
+        tuple(tensor.shape), shard_offsets(name, tensor, mesh_shape), _replication_of_mesh(math.prod(mesh_shape))
+    )
 
     # The weak reference calls this with itself as the argument, which `pop` takes as its default.
     forget = partial(_known_placements.pop, key)
@@ -119,7 +121,7 @@ def _placement_of(name: str, tensor: Any) -> _Placement:
     return placement
 
 
-def _copies(ranks: int) -> Replication:
+def _replication_of_mesh(ranks: int) -> Replication:
     """Assume replication only for a mesh of all ranks: pipeline stages may use one name for different tensors."""
     world_size = dist.get_world_size() if dist.is_initialized() else 1
     return Replication.EQUAL if ranks == world_size else Replication.OWN

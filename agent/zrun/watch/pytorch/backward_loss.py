@@ -68,11 +68,11 @@ class BackwardLoss:
 
     def backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Wrap `torch.autograd.backward`."""
-        return self._run_backward(original, args, kwargs, of_engine=False)
+        return self._run_backward(original, args, kwargs, by_deepspeed=False)
 
     def engine_backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Wrap DeepSpeed's `backward`. It returns the loss divided for accumulation, but without the loss scale."""
-        return self._run_backward(original, args, kwargs, of_engine=True)
+        return self._run_backward(original, args, kwargs, by_deepspeed=True)
 
     def scale(self, original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Wrap a method that returns a loss times the loss scale."""
@@ -110,7 +110,7 @@ class BackwardLoss:
 
     # Collecting the scalars
 
-    def _run_backward(self, original: Callable[..., Any], args: Any, kwargs: Any, *, of_engine: bool) -> Any:
+    def _run_backward(self, original: Callable[..., Any], args: Any, kwargs: Any, *, by_deepspeed: bool) -> Any:
         if self._in_backward:  # a nested call, by activation checkpointing or by DeepSpeed's `backward`
             return original(*args, **kwargs)
 
@@ -122,8 +122,8 @@ class BackwardLoss:
 
         if self._training.source is not StepSource.OPTIMIZERS:  # a framework or Session reports the loss itself
             return result
-        if of_engine:
-            # The engine's result has no loss scale, so it is registered as its own unscaled value.
+        if by_deepspeed:
+            # DeepSpeed's result has no loss scale, so it is registered as its own unscaled value.
             self._guarded(self.scaling.record_scaled_loss, result, result)
             self._guarded(self._add, result)
         else:

@@ -30,7 +30,10 @@ def _join(rank: RankContext, join: Any, error_type: object, /, *_: Any) -> Obser
     training = training_of(rank)
     # Only steps that zrun counts from the optimizer's updates need this, and not those that the loop reports.
     is_counting = training.source is StepSource.OPTIMIZERS and training.step > 0
-    if error_type is not None or not is_counting or not join._enable:  # noqa: SLF001 - it has no public name
+    if not is_counting:
+        return
+    # After an exception, or with `Join(enable=False)`, the ranks do not wait for each other.
+    if error_type is not None or not join._enable:  # noqa: SLF001 - it has no public name
         return
 
     store = dist.distributed_c10d._get_process_group_store(join._process_group)  # noqa: SLF001 - likewise

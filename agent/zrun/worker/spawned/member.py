@@ -71,7 +71,7 @@ class Membership:
     def __init__(self, invitation: Path) -> None:
         self.pid = os.getpid()
         self._invitation = invitation
-        self._start: WorkerStart | None = None
+        self._worker_start: WorkerStart | None = None
         self._rank: WorkerContext | None = None
         """The process's context, once it has joined a group."""
         self._lock: SaverLock | None = None
@@ -84,22 +84,22 @@ class Membership:
         if (command := CommandFolder.from_env()) is not None and (
             command.has_launched() or command.running_takeovers()
         ):
-            self._start = None
+            self._worker_start = None
             return
 
-        if self._start is not None:  # the process is about to join another group
-            self._start = _with_earlier_steps(self._start)
+        if self._worker_start is not None:  # the process is about to join another group
+            self._worker_start = _with_earlier_steps(self._worker_start)
             return
 
-        self._start = child.own_start()
-        if self._start is not None:
+        self._worker_start = child.own_start()
+        if self._worker_start is not None:
             return  # a worker, which was set up when it started
 
-        self._start = self._read_invitation()
-        if self._start is not None:
+        self._worker_start = self._read_invitation()
+        if self._worker_start is not None:
             # Without the `handover`, the process's saves are not tracked yet. That begins once it has joined.
-            child.set_up(replace(self._start, handover=None))
-            self._start = _with_earlier_steps(self._start)
+            child.set_up(replace(self._worker_start, handover=None))
+            self._worker_start = _with_earlier_steps(self._worker_start)
 
     def _read_invitation(self) -> WorkerStart | None:
         try:
@@ -116,10 +116,10 @@ class Membership:
 
     def join(self, reads: list[str]) -> None:
         """Become a rank of the group that has just formed. `reads` are the files that the process has read so far."""
-        if self._start is not None:
+        if self._worker_start is not None:
             distributed = sys.modules["torch.distributed"]
-            self._become_rank(self._start, distributed.get_rank(), distributed.get_world_size())
-            child.report_reads(self._start, reads)
+            self._become_rank(self._worker_start, distributed.get_rank(), distributed.get_world_size())
+            child.report_reads(self._worker_start, reads)
 
     def _become_rank(self, start: WorkerStart, number: int, size: int) -> None:
         """Make this process rank `number` of `size`."""

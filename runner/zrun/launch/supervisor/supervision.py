@@ -24,7 +24,10 @@ from zrun.launch.supervisor.process import Child, children_of
 from zrun.launch.supervisor.time_limit import TimeLimitWatch
 
 SHORT_S: Final = 5.0
-"""A child that exits within this time of its start has had a *short life*. So has one that crashes early on."""
+"""A child that exits within this time of its start has had a *short life*.
+
+For a crash, `crash_loop.is_early_crash` may count a longer life as short too.
+"""
 NEVER_CAME_UP: Final = 5
 """Give up after this many short lives in a row, if the child has never started properly."""
 _MAX_SHORT_LIVES: Final = crash_loop.LIMIT
@@ -117,8 +120,10 @@ class Supervision(ABC, Generic[C]):
 
     def _start_due(self, now: float) -> None:
         for child in self.children:
-            if child.pid or now < child.next_start_at or deleted_files.is_missing(self.folder.root):
+            if child.pid or now < child.next_start_at:
                 continue
+            if deleted_files.is_missing(self.folder.root):
+                continue  # a child needs the run directory, which `_restore_folder` must first create again
             try:
                 self.start_child(child)
             except OSError as error:

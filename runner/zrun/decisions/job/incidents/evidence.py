@@ -63,12 +63,10 @@ def awaits_second_rank(job: Job, incident: Incident) -> bool:
     Ranks reach that step at different times, and a second one with the same error would show a bug. A job's `policy` is
     the version of the rules by which its journal is replayed, and those before V8 have no such wait.
     """
-    if (
-        job.policy < Policy.V8
-        or job.latest_attempt is None
-        or (job.latest_attempt.world_size or 0) < 2
-        or len(incident.failures) != 1
-    ):
+    if job.policy < Policy.V8:
+        return False
+    has_several_ranks = job.latest_attempt is not None and (job.latest_attempt.world_size or 0) >= 2
+    if not has_several_ranks or len(incident.failures) != 1:
         return False
     failure = incident.failures[0]
     return failure.kind is FailureKind.RAISED and is_in_first_step(job, failure)
@@ -88,8 +86,12 @@ def settle_sooner(context: EventContext, incident: Incident) -> None:
         None,
     )
     sooner = context.now + CERTAIN_SETTLE_S
-    if cause is None or incident.suspected is not None or context.job.timers.get(SETTLE, 0.0) <= sooner:
+    if cause is None:
         return
+    if incident.suspected is not None:
+        return  # after a hang, the agents need the time to take the stacks
+    if context.job.timers.get(SETTLE, 0.0) <= sooner:
+        return  # the wait is over, or ends by then anyway
 
     context.set_timer_at(SETTLE, sooner)
     context.record(

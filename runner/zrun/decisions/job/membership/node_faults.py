@@ -107,7 +107,9 @@ def request_start_check(context: EventContext, nodes: tuple[str, ...]) -> bool:
     # `launched_after` counts the attempts before the user's latest launch or resume.
     is_first = job.attempt <= job.launched_after
     was_checked = job.start_check is not None and job.start_check.after_attempt == job.attempt
-    if not watchdog.node_check_at_start or len(nodes) < 2 or not is_first or was_checked:
+    is_wanted = watchdog.node_check_at_start and len(nodes) >= 2  # a single node has no link to test
+    is_due = is_first and not was_checked
+    if not (is_wanted and is_due):
         return False
 
     job.start_check = StartCheck(job.attempt, nodes)
@@ -147,7 +149,9 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
     """Add the result of the check after a hang to its incident, and restart without the nodes that failed it."""
     job = context.job
     incident = incident_under_check(job)
-    if incident is None or incident.number != event.incident or incident.verdict is None or job.latest_attempt is None:
+    if incident is None or incident.number != event.incident:
+        return  # the job has stopped waiting for this result
+    if incident.verdict is None or job.latest_attempt is None:
         return
 
     context.cancel_timers(NODE_CHECK)

@@ -85,11 +85,14 @@ def is_script_exception(occurrence: Occurrence) -> bool:
     """Return whether the script has raised, and no outage, device, shortage, peer or check of zrun explains that."""
     verdict = occurrence.incident.verdict
     failure = occurrence.failure
-    # A verdict has `paths` if the ranks have run different code.
-    if verdict is None or verdict.fault is not FaultClass.CRASH or verdict.paths or occurrence.incident.lost_nodes:
+    if verdict is None or verdict.fault is not FaultClass.CRASH:
         return False
-    # The last three are shortages: after a leak, of file descriptors, and of shared memory.
-    if failure.outage or failure.growth or failure.open_files_limit or "shm_bytes" in failure.measurements:
+    if verdict.paths:  # the ranks have run different code
+        return False
+    if occurrence.incident.lost_nodes or failure.outage:
+        return False
+    # These are shortages: after a leak, of file descriptors, and of shared memory.
+    if failure.growth or failure.open_files_limit or "shm_bytes" in failure.measurements:
         return False
     # An error without a line is the death of a loader's worker that was killed from outside.
     return (
