@@ -301,7 +301,9 @@ class Checkpointer:
         if claim is None:
             raise CheckpointError("save() before claim(): earlier attempts have not been fenced off")
         if self._in_flight_outcome is not None:
-            raise RuntimeError(f"the save of step {self._in_flight_outcome.step} is still pending; call settle() first")
+            raise RuntimeError(
+                f"the save of step {self._in_flight_outcome.step} is still pending; call wait_for_result() first"
+            )
 
         state = state or self.capture(train_state, progress)
         frozen = self.frozen_tensors if plan.omit_frozen else None
