@@ -16,7 +16,7 @@ from zrun.watch.rank.consensus import Consensus
     ("owner", "name", "error", "ending"),
     [
         (TrainState, "load", RuntimeError("CUDA error: unspecified launch failure"), LoadError),
-        (choice, "", OSError(errno.EIO, "Input/output error"), UnreadableError),
+        (choice, "claimed_resume_steps", OSError(errno.EIO, "Input/output error"), UnreadableError),
     ],
 )
 def test_it_is_retried_once_and_then_ends_the_attempt(tmp_path, monkeypatch, owner, name, error, ending):
