@@ -94,10 +94,11 @@ class Unpacker:
         items = {}
         for key, item in saved.items():
             # An inner defaultdict's factory may be a lambda, which was not saved. The outer factory can recreate it.
-            needs_template = key not in live_items and factory is not None and is_stand_in(item, DEFAULTDICT)
-            items[key] = self.restore_value(
-                factory() if needs_template else live_items.get(key), item, is_clock_reading
-            )  # type: ignore[misc]
+            if key not in live_items and factory is not None and is_stand_in(item, DEFAULTDICT):
+                live_item = factory()
+            else:
+                live_item = live_items.get(key)
+            items[key] = self.restore_value(live_item, item, is_clock_reading)
         target.clear()
         target.update(items)
         return target
