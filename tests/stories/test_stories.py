@@ -45,7 +45,7 @@ PLOTS = [
     ("undisturbed", [], {}, "", "trainer lightning loop session"),
     ("chain", [*KILL_THEN_HANG, LoseEverything(), Preempt()], {}, "trainer", ""),
     ("chain", [*KILL_THEN_HANG, *FAULT_IN_RECOVERY, Preempt()], {}, "loop", "lightning"),
-    ("chain", [*KILL_THEN_HANG, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "session", ""),
+    ("chain", [*KILL_THEN_HANG, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "", "session"),
     ("second-chain", [*FAULT_IN_RECOVERY, *SIGTERM_THEN_LOSS, *OWN_PROCESSES], {}, "", "trainer"),
     ("second-chain", [KillEarly(), LoseEverything(), *SIGTERM_THEN_LOSS], {}, "", "loop"),
     ("second-chain", [KillEarly(), LoseEverything(), *FAULT_IN_RECOVERY], {}, "", "session"),
