@@ -250,7 +250,7 @@ class Agent:
     def on_signal(self, number: signal.Signals) -> None:
         if number == signal.SIGTERM and self._shutdown_deadline is not None and env.get("SLURM_JOB_ID"):
             return  # after its warning, Slurm signals again when KillWait begins, and a save may need that time
-        # This node's command sends SIGINT when it finds that the first node's command was started anew.
+        # This node's command sends SIGINT when it finds that the first node's command was restarted.
         if number == signal.SIGINT and self._node_command is not None and self._node_command.is_replaced():
             self._leave_for_new_first_node()
         elif number in (signal.SIGTERM, signal.SIGINT):
@@ -371,7 +371,7 @@ class Agent:
 
     # Jobs for which the user runs a torchrun-style command on each node
     #
-    # The first node's command starts the coordinator, and the others join it. If that command is started anew, the
+    # The first node's command starts the coordinator, and the others join it. If that command is restarted, the
     # first node is *replaced*. The other nodes' agents then exit, and their commands join again with new ones.
 
     def _refer_joining_nodes(self) -> None:

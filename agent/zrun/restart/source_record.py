@@ -134,7 +134,7 @@ class Sources:
     def writes_to(self, folder: Path) -> None:
         """Note the training's output folder for later launches, in place of any earlier one.
 
-        Its entry in the record has a fixed word instead of a digest, as in {"/work/out": "output"}.
+        Its entry in the record has a fixed word instead of a digest, as in {"/project/out": "output"}.
         """
         if self._digests.get(str(folder)) == sources.OUTPUT:
             return

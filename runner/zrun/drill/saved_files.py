@@ -27,7 +27,7 @@ class SavedFiles:
 
     def __init__(self, result: RunResult, aside: Path) -> None:
         files = (path for path in copies.tree(aside) if path.is_file() and not path.is_symlink())
-        # The script's /work/out/model.pt is now at ASIDE/work/out/model.pt.
+        # The script's /project/out/model.pt is now at ASIDE/project/out/model.pt.
         digests = {"/" / path.relative_to(aside): digest_tensors(path) for path in files}
         self.tensors = {path: tensors for path, tensors in digests.items() if tensors}
 

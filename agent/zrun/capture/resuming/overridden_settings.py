@@ -65,7 +65,7 @@ def check_outermost_loop(nest: Nest, paths: list[str]) -> None:
         name = path.replace("[", ".").rstrip("]").rpartition(".")[2]
         if name in header.variables or name in header.attributes:
             place = nest.levels[0].place
-            # The refusal is not lasting: it rules out the existing saves, but zrun may save this loop anew.
+            # The refusal is not lasting: it rules out the existing saves, but zrun may save this loop again.
             raise RefusalError(f"the set-up has changed {path}, which the loop at {place} uses", lasting=False)
 
 

@@ -65,7 +65,7 @@ class HeaderChanges:
                 if model.name in header.names_used_in_calls:
                     raise RefusalError(f"the header of the loop at {where} uses {model.path}, whose weights change")
 
-            # In a new epoch, this loop has begun anew, so a variable such as `count = 10 * epoch` may rightly differ.
+            # In a new epoch, this loop has begun again, so a variable such as `count = 10 * epoch` may rightly differ.
             outer_loops_moved_on = previous_marks[:level] != marks[:level]
             for watched in changed:
                 if outer_loops_moved_on and _only_loops_assign(watched, header):

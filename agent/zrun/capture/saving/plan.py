@@ -8,7 +8,7 @@ The *nest* is the *step loop*, which takes the training steps, together with the
 is a digest of its content, so it stays the same if the user edits another part of the file.
 
 A RefusalError says that the loop cannot be resumed. With `lasting=False`, only the existing states are unusable, as
-after a change of the script's arguments, and the loop may be captured anew.
+after a change of the script's arguments, and the loop may be captured again.
 """
 
 import ast
@@ -127,7 +127,7 @@ def newest_entry(entries: Sequence[Entry]) -> Entry | None:
             return refusal
 
     plans = [entry for entry in entries if entry["event"] == PLANNED]
-    # An attempt may refuse the earlier states, and then capture the loop anew. So its plan is newer than its refusal.
+    # An attempt may refuse the earlier states, and then capture the loop again. So its plan is newer than its refusal.
     return max([*refusals, *plans], key=lambda entry: (entry["attempt"], entry["event"] == PLANNED), default=None)
 
 

@@ -43,7 +43,7 @@ def _user_code(traceback: str | None, where: str | None) -> UserCode:
     or if no frame matches `where`. Otherwise it is torch.
     """
     places = [*_PLACE.findall(traceback or ""), *_DUMPED.findall(traceback or "")]
-    # `where` may have a shortened path: `train.py:52` matches /work/train.py, but not /work/pretrain.py.
+    # `where` may have a shortened path: `train.py:52` matches /project/train.py, but not /project/pretrain.py.
     user_files = [file for file, line, *_ in places if f"/{file}:{line}".endswith(f"/{where}")]
 
     def is_torch(path: str) -> bool:
