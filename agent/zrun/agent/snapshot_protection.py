@@ -5,8 +5,8 @@ node, and if that node is lost, this happens:
 
 1. While its snapshot is not on disk, this node keeps renewing a file in the run directory, the *hold*.
 2. Whoever wants to requeue the job marks that file and waits. The next renewal sets `is_requeue_announced`.
-3. Since the coordinator is silent too, the agent stops the ranks. OutlookChanged makes the job's state machine
-   write the snapshot without an order.
+3. Since the coordinator is silent too, the agent stops the ranks. It also tells the job's state machine the
+   new *outlook*: the signs that this node may soon lose its allocation. That starts the write without an order.
 4. After the write, `should_delay_requeue` is false, and `allow_requeue` removes the hold.
 """
 
@@ -52,9 +52,11 @@ def protect_snapshot(
 
 
 def _stop_for_requeue(job: JobRunner) -> None:
-    """Stop a job before its requeue. It can save only on one node: several need the coordinator to agree on a step."""
+    """Stop a job before its requeue."""
     why = "Slurm has removed the first node from the job"
     if job.machine.state.has_peers:
+        # Several nodes need the coordinator to agree on a step, so they take no new save. Partitioned just stops the
+        # ranks. The snapshot that the node already has is still written.
         job.feed(e.Partitioned(why, time.time()))
     else:
         job.feed(e.GracefulShutdown(job.spec.preempt.grace_s, why))

@@ -3,7 +3,10 @@
 The runs live in `drills/NAME-TIME/`. They do not affect the job's own runs, checkpoints or entry in `zrun ls`.
 
 A *drill* tests a job's recovery by comparing a run without faults and a run with faults. In both, each rank writes a
-*trace*, with digests of every step.
+*trace*, with digests of every step. If the runs differ in a way that could be chance, a third one, CONTROL, runs
+without faults again, to see whether the script repeats itself at all.
+
+The ranks inject most faults themselves. An *external* fault, such as a preemption, is injected by this process.
 """
 
 import signal

@@ -29,7 +29,7 @@ class LoopSteps(RepeatedSteps):
     """Collects this rank's `differences` in the first `STEPS` steps after step `resumed`.
 
     It does not report them, because one rank's difference changes the weights of all. resuming/resume.py has the ranks
-    exchange them, and act together.
+    exchange them, so that a difference on any rank is reported for the job, and ends the comparing on all.
     """
 
     def __init__(self, rank: RankContext, resumed: int, attempt: int, *, on_device: bool) -> None:
@@ -45,13 +45,15 @@ class LoopSteps(RepeatedSteps):
 
     def judge(self, comparison: StepComparison) -> Result | None:
         """Note how a step differs. Return what this rank should report by itself, if anything."""
-        # The ranks act together on other random numbers, rates, losses or weights, but not on other samples alone.
+        # Other samples matter to all ranks once they change the loss or the weights. If only their indices differ,
+        # nothing shows that another rank is affected, so this rank reports them by itself, below.
         if any(change.part is not Part.SAMPLES for change in comparison.changes):
             for change in comparison.changes:
                 self.differences[change.part] = f"step {comparison.step} has {_MEANINGS[change.part]} than before"
             return None
 
-        # A step without a record has only its samples compared, and not its generators. That is too little to count.
+        # The earlier attempt logged its samples apart from its records of generators, losses and weights. A step
+        # without such a record is compared only with that log, which is too little to count as a match.
         if Part.GENERATORS in comparison.compared_parts and not comparison.changes:
             self.matching_step_count += 1
         # At most the samples' indices differ. The base class reports that as a resume risk, as for any other script.

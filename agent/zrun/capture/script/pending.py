@@ -9,6 +9,7 @@ Inside the epoch loop, a resume would compute them again, from the weights and v
 raises RefusalError, after which zrun leaves the resume to the script.
 
 The *step loop* takes the training steps. The *nest* has that loop and those around it as its `levels`, outermost first.
+Its `calls` lead to the step loop: one (source, running statement) for each frame but the last, which has that loop.
 """
 
 import ast

@@ -9,6 +9,8 @@ the restarted script creates it again. Take a callback that sets `self.count = 0
 3. At the next save, `make_records` finds another fingerprint. That save and all later ones include the attribute.
 
 Both methods begin with a *survey*, in which the `finder` lists all attributes and the objects that own them.
+
+An object is *late* if it was created after the set-up and the start hooks, like an EMA that begins at step 100.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -52,7 +54,7 @@ class AttributeSaver:
         """The paths of values that a start hook has created, and that cannot be saved. The hook must recreate them."""
 
     def is_created_after_setup(self, path: str, value: Any) -> bool:
-        """Whether the object was created after the set-up and the start hooks, so that a restart would lack it."""
+        """Whether the object is late, so that a restart would lack it."""
         return self._set_up_objects.get(path) is not type(value)
 
     def take_baseline(
@@ -60,9 +62,8 @@ class AttributeSaver:
     ) -> AttributeSurvey:
         """Fingerprint the values that are new since the last call. Choose those to save even without a change.
 
-        `by_hook` says that start hooks have set them. An object is *late* if it was created after those hooks, like an
-        EMA that begins at step 100. `built_by_restore` has the paths of the late objects that a resume has rebuilt from
-        their records. They exist already, but remain late: the next restart will lack them again.
+        `by_hook` says that start hooks have set them. `built_by_restore` has the paths of the late objects that a
+        resume has rebuilt. They exist already, but remain late: the next restart will lack them again.
         """
         survey = AttributeSurvey(self._finder, is_late=lambda path, _: path in built_by_restore)
         for path, entry in (*survey.owners.items(), *survey.attributes.items()):
@@ -136,6 +137,8 @@ class AttributeSaver:
         """Return a record of each attribute to save, by path. records.py lists the forms of a record.
 
         `outlines` describes the values that the set-up has made. A resume compares them to notice an edited script.
+        Unlike a fingerprint, which is valid only in this process, an outline is stored, and is coarse: that of the list
+        [5, 7] is {"kind": "sequence", "shape": [2]}.
         """
         records: dict[str, Any] = {}
         duplicates = _DuplicateFilter()
@@ -185,5 +188,6 @@ class _DuplicateFilter:
 def _omitted_record(value: Any, reason: str, *, is_late: bool) -> dict[str, Any]:
     """Return the record of a value that should be saved, but cannot be serialized."""
     # "set_up" tells the restore that a restarted script has this object too, though without its changes.
+    # A string or a container is nothing but its contents, so the one that the set-up makes is no substitute.
     is_set_up = not is_late and not isinstance(value, (str, *CONTAINERS))
     return {"omitted": reason, "set_up": is_set_up}

@@ -20,11 +20,12 @@ class Accumulation:
     """Tracks gradient accumulation on one rank. Query it exactly once at the end of every step.
 
     Normally a step only accumulates if no optimizer has run in it and some parameter has a gradient. Any optimizer's
-    update makes the step resumable.
+    update makes the step resumable. An optimizer that is not torch's calls no hook, so its update is recognized by the
+    parameters' version counters, which count changes in place.
 
     With several optimizers, that can lose gradients. Say that A updates in every step, and B in every fourth. Steps 1
     to 3 count as resumable, although B is accumulating. When B consumes those gradients, it is listed in
-    `unprotected_optimizers`.
+    `unprotected_optimizers`. StateSaver then reports the risk that a resume is inexact.
     """
 
     def __init__(self, train_state: TrainState) -> None:

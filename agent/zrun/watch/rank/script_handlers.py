@@ -40,6 +40,7 @@ def hold_handler(rank: RankContext) -> None:
         # Slurm sends warnings only to the tasks of srun. In any other rank, `signal_numbers` is empty.
         if number != signal.SIGTERM and number not in rank.part(HeldWarnings).signal_numbers:
             continue
+        # `scripts_handler` also rules out Python's default_int_handler, which passes the first test above.
         # Python lets only the main thread set a handler. If another thread trains, the script's handler is not held.
         if (handler := scripts_handler(number)) and threading.current_thread() is threading.main_thread():
             signal.signal(number, _HeldHandler(rank, handler))
@@ -96,7 +97,10 @@ def script_owns_exit(rank: RankContext) -> bool:
 
 
 def scripts_handler(number: int) -> Callable[[int, FrameType | None], object] | None:
-    """Return the handler that the script has installed for a signal, if any."""
+    """Return the handler that the script has installed for a signal, or the `_HeldHandler` that stands in for it.
+
+    Either shows that the script handles the signal. Return None if it does not.
+    """
     handler = signal.getsignal(number)
     built_in = handler is signal.default_int_handler or isinstance(getattr(handler, "__self__", None), SignalPipe)
     return handler if callable(handler) and not built_in else None

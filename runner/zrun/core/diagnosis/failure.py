@@ -63,6 +63,13 @@ class Failure:
         an exception after its update             after_step=61                after step 61
         a CUDA error, which surfaces late         step=61, device_step=58      one of steps 59-61
         a plain loop fails on its first batch     in_first_step                step 1
+
+    Three fields name a step that is over. Say that an evaluation raises after step 61, which has only accumulated
+    gradients since the update in step 60:
+
+        completed_step=61   from the heartbeat, so known even without an exception; counts the attempt's progress
+        after_step=61       from the report of the exception; words the messages
+        boundary=60         where a retry can save, which it cannot while gradients are accumulating
     """
 
     rank: int
@@ -135,9 +142,10 @@ class Failure:
 
     # The position in the data and in the steps
     step_data: str | None = None
-    """Set if Trainer or Lightning raised in a step that zrun can skip: `samples 4, 5` or `batch 7 of the stream`."""
+    """What skipping the step would leave out, as text: `samples 4, 5` or `batch 7 of the stream`. Set only if Trainer
+    or Lightning raised in a step that zrun can skip."""
     data: BatchContents | None = None
-    """Set in any kind of loop, if the rank was training on a batch."""
+    """The batch that the rank was training on, in any kind of loop: such a text, and also the samples' indices."""
     epoch: EpochPlace | None = None
     after_step: int | None = None
     """The last step before the exception, if no later one is known to have begun. Messages prefer it to `step`."""
@@ -181,6 +189,7 @@ class Failure:
         # A device error points to this batch only if no earlier step's kernels can have caused it.
         if self.device_error_steps is not None:
             return self.device_error_steps[0] == self.step
+        # RESUME_RISK means that zrun itself raised, because a resumed job might differ from an uninterrupted one.
         return self.code not in DEVICE_CODES and self.code != ErrorCode.RESUME_RISK
 
     def to_dict(self) -> dict[str, Any]:

@@ -110,7 +110,7 @@ def drill(
     )
 
     work = partial(_drill_and_report, request, asked_faults, as_json=as_json)
-    # The drill runs in a child process, its keeper, which can put the files back even if this command is killed.
+    # `in_keeper` runs the drill in a child process, which can put the files back even if this command is killed.
     return protection.in_keeper(partial(report_errors, work))
 
 

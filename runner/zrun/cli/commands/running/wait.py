@@ -17,6 +17,7 @@ def wait(target: Target, timeout: str | None, as_json: bool) -> int:
 
     Exit codes: 0 SUCCEEDED, 100 FAILED, 101 not finished, 103 STOPPED, 104 timed out, 105 PREEMPTED.
     """
+    # --timeout limits only this wait, and gives 101. Code 104 is for the job's own limit, such as `max_duration`.
     limit_s = parse_duration(timeout) if timeout else None
     job = Job(target)
     try:

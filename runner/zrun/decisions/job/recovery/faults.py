@@ -2,9 +2,10 @@
 
 What such a report means depends on the job's stage:
 
-- TRAINING holds the stages without a known fault. There, `fail_attempt` opens an incident and moves on to SETTLING.
-- In SETTLING and ENDING, the report is further evidence for the open incident (incidents/evidence.py).
-- LEAVING holds the stages in which the ranks are asked to stop. There, `force_stop` turns the stop into a kill.
+- TRAINING is the set of stages without a known fault. There, `fail_attempt` opens an incident.
+- The job then collects evidence in Stage.SETTLING, and kills the remaining ranks in Stage.ENDING. In both, the report
+  is further evidence for the open incident (incidents/evidence.py).
+- LEAVING is the set of stages in which the ranks are asked to stop. There, `force_stop` turns the stop into a kill.
 """
 
 from collections.abc import Sequence
@@ -77,7 +78,8 @@ def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     # A rank that zrun has ended is listed too, but has not failed by itself.
     has_own_failure = any(failure.kind is not FailureKind.ENDED_BY_US for failure in failures)
     node = job.nodes[event.node]
-    # The failures have arrived before the node's state says FAILED, so its `settled` is out of date.
+    # `node.settled` means that the node has sent all its evidence. If the failures arrive before the node's state says
+    # FAILED, that flag still dates from before the fault.
     if has_own_failure and node.doing is not Doing.FAILED and job.stage in TRAINING | {Stage.SETTLING}:
         node.settled = False  # its next report says whether more evidence will follow
     if job.stage in TRAINING and has_own_failure:
@@ -173,6 +175,7 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
 
 def _explain_wait(context: EventContext, node: Member) -> None:
     """Tell the user why a silent node does not count as lost."""
+    # A node's silence is *excused* when all nodes of its attempt are silent, since they may all still be training.
     are_all_nodes_silent = node.excused
     if not are_all_nodes_silent and is_extended(context.job, node):
         # Other nodes report collectives, which need this node's ranks too. That has *extended* its lease.
