@@ -18,8 +18,10 @@ from zrun.agent.decisions.snapshots import should_delay_requeue
 from zrun.agent.job.runner import JobRunner
 from zrun.formats import requeue_hold
 
-_QUIET_S: Final = 3.0
-"""Once the coordinator has been silent this long, the agent checks at this interval whether a requeue is waiting."""
+_SILENT_AFTER_S: Final = 3.0
+"""The time without contact after which the coordinator counts as silent."""
+_FAST_RENEW_S: Final = 3.0
+"""How often the hold is renewed while the coordinator is silent, to notice a waiting requeue soon."""
 
 
 def protect_snapshot(
@@ -35,10 +37,10 @@ def protect_snapshot(
 
     `quiet_s` is the time since the last contact with the coordinator. `is_leaving` says that the node is shutting down.
     """
-    is_coordinator_silent = quiet_s >= _QUIET_S
+    is_coordinator_silent = quiet_s >= _SILENT_AFTER_S
     state = job.machine.state
     is_requeue_due = is_coordinator_silent and job.storage.is_requeue_announced
-    outlook = e.OutlookChanged(is_leaving, is_first_node_gone or is_requeue_due)
+    outlook = e.OutlookChanged(is_leaving=is_leaving, is_out_of_touch=is_first_node_gone or is_requeue_due)
     if outlook != state.allocation_outlook:
         job.feed(outlook)
     if is_requeue_due and not job.idle:
@@ -46,7 +48,7 @@ def protect_snapshot(
 
     # A hold matters when the first node is lost while this one survives, which takes several nodes.
     if has_other_slurm_nodes and should_delay_requeue(state):
-        job.storage.hold_requeue(now, _QUIET_S if is_coordinator_silent else requeue_hold.RENEW_S)
+        job.storage.hold_requeue(now, _FAST_RENEW_S if is_coordinator_silent else requeue_hold.RENEW_S)
     else:
         job.storage.allow_requeue()
 

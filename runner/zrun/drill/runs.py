@@ -134,6 +134,20 @@ def make_folder(request: DrillRequest) -> Path:
         raise UsageError(f"cannot write to {error.filename or folder}: {error.strerror}", hint) from error
 
 
+def _ranks_folder(folder: Path, run_name: str) -> str:
+    """Return the folder in which a run's ranks record their traces and injected faults."""
+    return str(folder / f"{run_name}-traces")
+
+
+def _traces_dir_of(folder: Path, finished_run: RunResult) -> Path:
+    return Drill(folder=_ranks_folder(folder, finished_run.name)).traces_dir / finished_run.run_trace.job
+
+
+def _unprotected(start_process: Callable[[], Any]) -> Any:
+    """Start a process without watching its changes to files."""
+    return start_process()
+
+
 class Run:
     """One run of the job, named UNDISTURBED, DISTURBED or CONTROL. The later ones are given the first as `baseline`.
 
@@ -162,21 +176,25 @@ class Run:
         # `Drill` has the settings for the ranks: a folder for their traces, their faults, and the number of steps after
         # which they wait to be stopped. With 0 steps, they train on.
         can_wait = not any(fault.kind.is_external for fault in faults)  # a rank that waits cannot save at a preemption
-        self._drill = Drill(str(folder / f"{name}-traces"), injected_faults(faults), request.steps if can_wait else 0)
+        self._rank_settings = Drill(
+            folder=_ranks_folder(folder, name), faults=injected_faults(faults), steps=request.steps if can_wait else 0
+        )
         if baseline is not None:
-            # Tell the ranks how far the first run came, and where its traces are. This Drill only computes that path.
-            baseline_traces = Drill(str(folder / f"{baseline.name}-traces")).traces_dir / baseline.run_trace.job
-            self._drill = replace(self._drill, last_step=baseline.run_trace.last_step, baseline=str(baseline_traces))
+            # Tell the ranks how far the first run came, and where its traces are.
+            baseline_traces = _traces_dir_of(folder, baseline)
+            self._rank_settings = replace(
+                self._rank_settings, last_step=baseline.run_trace.last_step, baseline=str(baseline_traces)
+            )
 
         self._command = _command(request, self._runs_dir, overrides)
-        self._injector = ExternalInjector(self._drill, self._runs_dir, faults, _CHECKPOINTS)
-        self._traces = TraceReader(self._drill.traces_dir)
+        self._injector = ExternalInjector(self._rank_settings, self._runs_dir, faults, _CHECKPOINTS)
+        self._traces = TraceReader(self._rank_settings.traces_dir)
         self._ended_early = False
 
-    def run(self, start: Start = lambda starter: starter()) -> RunResult:
-        """Run the job. `start` calls the function that starts zrun, and can thus watch its changes to files."""
+    def run(self, with_file_protection: Start = _unprotected) -> RunResult:
+        """Run the job. `with_file_protection` calls the function that starts zrun, to watch its changes to files."""
         # `fired_dir` gets one file for each fault that has been injected.
-        for folder in (self._runs_dir, self._drill.traces_dir, self._drill.fired_dir):
+        for folder in (self._runs_dir, self._rank_settings.traces_dir, self._rank_settings.fired_dir):
             private_files.make_folder(folder)
 
         started_at = time.monotonic()
@@ -184,7 +202,7 @@ class Run:
         launches = 0
         try:
             while True:
-                code, in_time = self._launch(start, deadline)
+                code, in_time = self._launch(with_file_protection, deadline)
                 launches += 1
                 # Relaunch with the same command after an injected preemption.
                 was_preempted_by_drill = code == Exit.PREEMPTED and launches <= self._injector.preemption_count
@@ -207,7 +225,9 @@ class Run:
         events = []
         if run_folder is not None and run_folder.events.exists():
             events = list(parse_objects(run_folder.events.read_bytes().splitlines()))
-        injection_files = {fault.number: self._drill.fired_dir / f"{fault.number}.json" for fault in self._faults}
+        injection_files = {
+            fault.number: self._rank_settings.fired_dir / f"{fault.number}.json" for fault in self._faults
+        }
 
         return RunResult(
             name=self._name,
@@ -224,10 +244,10 @@ class Run:
             training_count=len(self._traces.trainings()),
         )
 
-    def _launch(self, start: Start, deadline: float | None) -> tuple[int, bool]:
+    def _launch(self, with_file_protection: Start, deadline: float | None) -> tuple[int, bool]:
         """Launch the job and return (exit code, finished in time). Stops the job on a timeout or exception."""
         with self._log.open("ab") as log:
-            process: subprocess.Popen[bytes] = start(
+            process: subprocess.Popen[bytes] = with_file_protection(
                 lambda: subprocess.Popen(
                     self._command,
                     stdin=subprocess.DEVNULL,
@@ -282,7 +302,7 @@ class Run:
 
     def _environment(self) -> dict[str, str]:
         """Return our environment plus the drill settings, without a coordinator so that the job runs locally."""
-        variables = {**env.snapshot(), **self._request.variables, env.DRILL: self._drill.to_json()}
+        variables = {**env.snapshot(), **self._request.variables, env.DRILL: self._rank_settings.to_json()}
         return {name: value for name, value in variables.items() if name != env.COORDINATOR}
 
 

@@ -25,7 +25,7 @@ def seen() -> Iterator[Callable[..., list[bool]]]:
         found: list[bool] = []
         for number in range(1, steps + 1):
             step(model, optimizer, number)
-            found.append(made[-1].under_way())
+            found.append(made[-1].end_step())
         return found
 
     yield told
@@ -106,6 +106,6 @@ def test_an_optimizer_that_accumulates_while_another_steps_is_named(accumulates)
         fast.step()
         if step % 2 == 0:
             slow.step()
-        accumulation.under_way()
+        accumulation.end_step()
     accumulation.close()
     assert ["slow" in name for name in accumulation.unprotected_optimizers] == [True] * accumulates

@@ -156,7 +156,7 @@ def accumulates(strategy):
     accumulation, seen = Accumulation(TrainState(training.model)), []
     for _ in range(6):
         training.step(torch.ones(4, 6), torch.ones(4, 6))
-        seen.append(accumulation.under_way())
+        seen.append(accumulation.end_step())
     accumulation.close()
     assert seen == [True, True, False] * 2
 

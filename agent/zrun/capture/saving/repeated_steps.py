@@ -26,19 +26,19 @@ _MEANINGS: Final = {
 
 
 class LoopSteps(RepeatedSteps):
-    """Collects this rank's `differences` in the first `STEPS` steps after step `resumed`.
+    """Collects this rank's `differences` in the first `STEPS` steps after `resumed_step`.
 
     It does not report them, because one rank's difference changes the weights of all. resuming/resume.py has the ranks
-    exchange them, so that a difference on any rank is reported for the job, and ends the comparing on all.
+    exchange them, so that after a difference on any rank, all of them refuse the resume or report a risk.
     """
 
-    def __init__(self, rank: RankContext, resumed: int, attempt: int, *, on_device: bool) -> None:
-        recorded = verifier_of(rank).recorder.read(attempt, resumed)
-        records = {step: record for step, record in recorded.items() if step <= resumed + STEPS}
-        super().__init__(rank, resumed, records, [attempt])
+    def __init__(self, rank: RankContext, resumed_step: int, earlier_attempt: int, *, on_device: bool) -> None:
+        recorded = verifier_of(rank).recorder.read(earlier_attempt, resumed_step)
+        records = {step: record for step, record in recorded.items() if step <= resumed_step + STEPS}
+        super().__init__(rank, resumed_step, records, [earlier_attempt])
         tolerance = DEVICE_TOLERANCE if on_device else _EXACT
         self.tolerances = {Part.RATES: _EXACT, Part.LOSSES: tolerance, Part.WEIGHTS: tolerance}
-        self.last_step = resumed + STEPS
+        self.last_step = resumed_step + STEPS
         self.differences: dict[Part, str] = {}
         self.matching_step_count = 0
         """The number of steps that went as before, for the message to the user."""
@@ -54,7 +54,8 @@ class LoopSteps(RepeatedSteps):
 
         # The earlier attempt logged its samples apart from its records of generators, losses and weights. A step
         # without such a record is compared only with that log, which is too little to count as a match.
-        if Part.GENERATORS in comparison.compared_parts and not comparison.changes:
+        has_full_record = Part.GENERATORS in comparison.compared_parts
+        if has_full_record and not comparison.changes:
             self.matching_step_count += 1
         # At most the samples' indices differ. The base class reports that as a resume risk, as for any other script.
         return super().judge(comparison)

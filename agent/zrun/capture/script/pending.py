@@ -50,9 +50,11 @@ def check(nest: Nest, stack: list[FrameType]) -> None:
 
         for enclosing in syntax.statements_at(scope, statement.lineno):
             items = enclosing.items if isinstance(enclosing, ast.With) else []
-            if any(_computes_state(item, nest.own.texts()) for item in items):
-                place = syntax.describe_line(source.file, enclosing.lineno)
-                raise RefusalError(f"the context manager at {place} keeps values that are in no variable")
+            for item in items:
+                script_sources = nest.own.texts()
+                if _computes_state(item, script_sources):
+                    place = syntax.describe_line(source.file, enclosing.lineno)
+                    raise RefusalError(f"the context manager at {place} keeps values that are in no variable")
 
 
 def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, statement: ast.stmt) -> str | None:
@@ -61,13 +63,7 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
     # Only an assignment's right side is examined. `total += train_epoch()` also holds the old `total`, but that value
     # stays in its variable, and so is saved, unless the call itself assigns it.
     root = statement.value if isinstance(statement, (ast.Assign, ast.AugAssign)) else statement
-    # In `total + train_epoch()`, Python holds the value of `total`. A resume may read another one if an earlier line of
-    # the scope assigns that variable, or if a function assigns it as a global or nonlocal.
-    assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
-    changeable_names = (
-        syntax.stored_names(node for node in assignments if node.lineno < statement.lineno)
-        | source.nonlocally_assigned_names
-    )
+    changeable_names = _changeable_names(source, scope, statement)
 
     for node in _operands(root):
         # Only an operand that ends before the current call begins has been computed already.
@@ -79,6 +75,20 @@ def _held_value(frame: FrameType, source: syntax.SourceFile, scope: ast.AST, sta
         if not isinstance(node, ast.Name) or node.id in changeable_names:
             return ast.unparse(node)
     return None
+
+
+def _changeable_names(source: syntax.SourceFile, scope: ast.AST, statement: ast.stmt) -> set[str]:
+    """Return the variables for which a resume may read another value than the one that the statement holds.
+
+        before = evaluate()              # a resume would run this again, with later weights
+        gain = before - train_epoch()    # and so hold another `before`
+
+    A later line does not count, since it runs only after the call has returned. A variable that a function assigns as
+    a global or nonlocal always counts, since it can change during the call.
+    """
+    assignments = (node for node in ast.walk(scope) if isinstance(node, (ast.Assign, ast.AugAssign)))
+    assigned_earlier = syntax.stored_names(node for node in assignments if node.lineno < statement.lineno)
+    return {*assigned_earlier, *source.nonlocally_assigned_names}
 
 
 def _current_position(frame: FrameType) -> tuple[int, int]:

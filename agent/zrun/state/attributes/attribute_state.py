@@ -188,7 +188,7 @@ class AttributeState:
     def _write_summary(self) -> None:
         """Record for `zrun describe` what was restored, what was not, and what zrun sees only in part."""
         if current_rank().rank == 0:
-            write_summary(AttributeSurvey(self._finder, self._saver.is_created_after_setup), self._restoration)
+            write_summary(AttributeSurvey(self._finder, self._saver.is_late_object), self._restoration)
 
 
 def _is_small(tensors: list[torch.Tensor]) -> bool:

@@ -14,7 +14,7 @@ An object is *late* if it was created after the set-up and the start hooks, like
 """
 
 from collections.abc import Callable, Collection, Iterable
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import nn
@@ -30,6 +30,8 @@ from zrun.watch.objects.shards import address
 
 SaveRule = Callable[[str, list[torch.Tensor]], bool]
 """Given the path and the tensors of a new value, says whether to save it even if it never changes."""
+_LEFT_TO_HOOK: Final = ""
+"""Stands in a record for the reason of an omission, if the value is unchanged and a start hook creates it."""
 
 
 class AttributeSaver:
@@ -53,7 +55,7 @@ class AttributeSaver:
         self.left_to_hooks: set[str] = set()
         """The paths of values that a start hook has created, and that cannot be saved. The hook must recreate them."""
 
-    def is_created_after_setup(self, path: str, value: Any) -> bool:
+    def is_late_object(self, path: str, value: Any) -> bool:
         """Whether the object is late, so that a restart would lack it."""
         return self._set_up_objects.get(path) is not type(value)
 
@@ -75,26 +77,29 @@ class AttributeSaver:
             if self._baseline.get(path) == fingerprint:
                 continue
             self._baseline[path] = fingerprint
-            if self._must_save_even_if_unchanged(survey, entry, fingerprint, save_rule, by_hook=by_hook):
-                self.paths_to_save.add(path)
+            self._choose_for_saving(survey, path, entry, fingerprint, save_rule, by_hook=by_hook)
         return survey
 
-    def _must_save_even_if_unchanged(
-        self, survey: AttributeSurvey, entry: Found, fingerprint: Any, save_rule: SaveRule, *, by_hook: bool
-    ) -> bool:
-        """Whether to save an attribute even if it never changes, because a restart might give it another value."""
+    def _choose_for_saving(
+        self, survey: AttributeSurvey, path: str, entry: Found, fingerprint: Any, save_rule: SaveRule, *, by_hook: bool
+    ) -> None:
+        """Add an attribute to `paths_to_save` if a restart might give it another value, or report it as unsavable."""
         is_selected = save_rule(entry.path, self._own_tensors(entry.value))
         is_wanted = is_selected or self._comes_from_framework_load(entry, fingerprint)
         if saves_state_dict(survey, entry) or is_random_generator(entry.value):
-            return True
-        if is_wanted:
-            return self._check_savable(survey, entry, by_hook=by_hook)
+            self.paths_to_save.add(path)
+            return
 
-        # Any other value is not saved until it changes. But if a start hook has made it, or a *load hook* such as
-        # on_load_checkpoint mentions it, a resume may miss it. So find out now if it cannot be saved.
-        if by_hook or entry.key in self._finder.load_hook_names:
-            self._check_savable(survey, entry, by_hook=by_hook)
-        return False
+        # A value that is not wanted is saved only once it changes. But if a start hook has made it, or a *load hook*
+        # such as on_load_checkpoint mentions it, a resume may miss it. So find out now if that one can be saved, too.
+        if is_wanted or by_hook or entry.key in self._finder.load_hook_names:
+            try:
+                self._serializer.serialize(survey, entry, is_late=self.is_late_object(entry.path, entry.value))
+            except CheckpointError as error:
+                self._report_unsavable(entry, str(error), by_hook=by_hook)
+                return
+        if is_wanted:
+            self.paths_to_save.add(path)
 
     def _own_tensors(self, value: Any) -> list[torch.Tensor]:
         """Return the tensors in a value, without those that another part of zrun saves, such as the weights."""
@@ -108,18 +113,13 @@ class AttributeSaver:
         """
         return entry.path in self._framework_load.paths or self._framework_load.is_derived(entry, fingerprint)
 
-    def _check_savable(self, survey: AttributeSurvey, entry: Found, *, by_hook: bool) -> bool:
-        """Return whether the value can be serialized. If not, as for an open file, note what a resume would miss."""
-        try:
-            self._serializer.serialize(survey, entry, is_late=self.is_created_after_setup(entry.path, entry.value))
-        except CheckpointError as error:
-            if by_hook:
-                self.left_to_hooks.add(entry.path)
-            if self._framework_would_restore(entry):
-                # This makes zrun give up saving, because its resume would be worse than the framework's.
-                self._unsavable.report(entry, str(error), framework_restores=True)
-            return False
-        return True
+    def _report_unsavable(self, entry: Found, reason: str, *, by_hook: bool) -> None:
+        """Note what a resume would miss because a value, such as an open file, cannot be serialized."""
+        if by_hook:
+            self.left_to_hooks.add(entry.path)
+        if self._framework_would_restore(entry):
+            # This makes zrun give up saving, because its resume would be worse than the framework's.
+            self._unsavable.report(entry, reason, framework_restores=True)
 
     def _framework_would_restore(self, entry: Found) -> bool:
         """Whether a resume from the framework's own checkpoint would bring back this attribute of the script."""
@@ -142,17 +142,17 @@ class AttributeSaver:
         """
         records: dict[str, Any] = {}
         duplicates = _DuplicateFilter()
-        survey = AttributeSurvey(self._finder, self.is_created_after_setup)
+        survey = AttributeSurvey(self._finder, self.is_late_object)
 
         for path, entry in survey.attributes.items():
             is_unchanged = path not in self.paths_to_save and self._baseline.get(path) == survey.state_of(entry)
             if is_unchanged:
                 if path in self.left_to_hooks:
-                    records[path] = {"omitted": ""}  # a resume checks that the hook creates it again
+                    records[path] = {"omitted": _LEFT_TO_HOOK}  # a resume checks that the hook creates it again
                 continue
 
             self.paths_to_save.add(path)  # even if it returns to its first value
-            is_late = self.is_created_after_setup(path, entry.value)
+            is_late = self.is_late_object(path, entry.value)
             try:
                 record, tensors = self._serializer.serialize(survey, entry, is_late=is_late)
             except CheckpointError as error:
@@ -165,7 +165,7 @@ class AttributeSaver:
                 if path in outlines:
                     record["outline"] = outlines[path]
 
-        self._unsavable.report_unreachable(survey, records, self.is_created_after_setup)
+        self._unsavable.report_unreachable(survey, records, self.is_late_object)
         return records
 
 

@@ -17,7 +17,7 @@ from zrun.watch.objects.wrappers import fsdp_groups
 
 
 class Accumulation:
-    """Tracks gradient accumulation on one rank. Query it exactly once at the end of every step.
+    """Tracks gradient accumulation on one rank. Call `end_step` exactly once at the end of every step.
 
     Normally a step only accumulates if no optimizer has run in it and some parameter has a gradient. Any optimizer's
     update makes the step resumable. An optimizer that is not torch's calls no hook, so its update is recognized by the
@@ -48,8 +48,8 @@ class Accumulation:
         if self._patches is not None:
             self._patches.remove()
 
-    def under_way(self) -> bool:
-        """Whether the step that has just ended leaves gradients that no optimizer has consumed."""
+    def end_step(self) -> bool:
+        """Reset the tracking for the next step. Return whether this one leaves unconsumed gradients."""
         has_any_optimizer_run, self._has_any_optimizer_run = self._has_any_optimizer_run, False
         if has_any_optimizer_run and len(self._train_state.optimizers) > 1:
             self._track_idle_optimizers()
@@ -63,15 +63,19 @@ class Accumulation:
             return False
 
         trained = [parameter for group in self._train_state.param_groups() for parameter in group["params"]]
-        previous_versions = self._versions
-        self._versions = [parameter._version for parameter in trained]  # noqa: SLF001 - counts changes in place
-        if previous_versions and previous_versions != self._versions:
+        if self._update_versions(trained):
             return False  # updated by an optimizer that is not torch's
         return any(parameter.grad is not None for parameter in trained) or any(
             _has_unreduced_gradients(module)
             for model in self._train_state.models.values()
             for module in model.modules()
         )
+
+    def _update_versions(self, trained: list[torch.Tensor]) -> bool:
+        """Note the parameters' version counters, and return whether they have changed since the previous step."""
+        previous_versions = self._versions
+        self._versions = [parameter._version for parameter in trained]  # noqa: SLF001 - counts changes in place
+        return bool(previous_versions) and previous_versions != self._versions
 
     def _track_idle_optimizers(self) -> None:
         """Remember one gradient of each optimizer that has not run, to see later whether its update still uses it."""

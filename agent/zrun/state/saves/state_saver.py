@@ -179,7 +179,7 @@ class StateSaver(Saver):
 
     def snapshot(self, *, last: bool) -> None:
         """Take a snapshot if one is due after this step. The `last` step of the training gets none."""
-        self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.under_way() else 0
+        self._accumulated_steps = self._accumulated_steps + 1 if self._accumulation.end_step() else 0
         if not self._accumulated_steps:
             # If the script raises from here on, the next attempt will save after this step, in `save_for_retry`.
             self._context.last_savable_step = self._position.step

@@ -35,7 +35,7 @@ def hold_handler(rank: RankContext) -> None:
     for number in (signal.SIGTERM, *WARNINGS):
         # signal.getsignal takes ten times as long, because it tries to convert the handler to an enum.
         current = _signal.getsignal(number)
-        if not callable(current) or _is_ours(current):
+        if not callable(current) or _is_installed_by_zrun(current):
             continue  # the script has no handler, or it is held already
         # Slurm sends warnings only to the tasks of srun. In any other rank, `signal_numbers` is empty.
         if number != signal.SIGTERM and number not in rank.part(HeldWarnings).signal_numbers:
@@ -55,10 +55,7 @@ class _HeldHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         rank = self._rank
-        # STOPS_AT_STEP says that zrun can save for this rank at the end of a step. It no longer will once it has left
-        # the exit to the script, or the agent has ordered one. After the loop, there is no step to wait for either.
-        will_save = rank.has_flag(Flag.STOPS_AT_STEP) and not (script_owns_exit(rank) or has_agent_ordered_exit(rank))
-        if not will_save or left_the_loop(rank):
+        if not _will_save(rank):
             self._handler(number, frame)
         elif number == signal.SIGTERM:
             ask_preemption(rank)
@@ -67,7 +64,16 @@ class _HeldHandler:
             self._handler(number, frame)
 
 
-def _is_ours(handler: object) -> bool:
+def _will_save(rank: RankContext) -> bool:
+    """Whether zrun can still save for this rank at the end of a step, so that a signal should wait."""
+    if not rank.has_flag(Flag.STOPS_AT_STEP):
+        return False
+    if script_owns_exit(rank) or has_agent_ordered_exit(rank):
+        return False
+    return not left_the_loop(rank)
+
+
+def _is_installed_by_zrun(handler: object) -> bool:
     """Whether this is a stand-in, or zrun's own handler (sigterm.py), which is a method of a SignalPipe."""
     return isinstance(handler, _HeldHandler) or isinstance(getattr(handler, "__self__", None), SignalPipe)
 

@@ -69,8 +69,7 @@ def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
 
     failures = [failure for failure in map(_parse_failure, event.failures) if failure is not None]
     for failure in failures:
-        attempt.last_step = max(attempt.last_step or 0, failure.step or 0) or None
-        attempt.completed_by_any = max(attempt.completed_by_any, failure.completed_step or 0)
+        _record_steps_reached(attempt, failure)
     # Keep each node's last list from before the attempt is `down`, which means that all its processes are gone.
     if not attempt.down:
         attempt.ends[event.node] = failures
@@ -93,6 +92,14 @@ def handle_rank_ended(context: EventContext, event: RankEnded) -> None:
     incident = current_incident(job)
     if incident is not None and incident.detected_s is None and event.age_s is not None:
         incident.detected_s = max(0.0, event.age_s)
+
+
+def _record_steps_reached(attempt: AttemptRecord, failure: Failure) -> None:
+    """Advance the attempt's step counters to where the failed rank was."""
+    highest_step = max(attempt.last_step or 0, failure.step or 0)
+    attempt.last_step = highest_step or None  # None while no step is known
+    # This counts only ranks that ended between steps: it is 100 after a crash just after step 100.
+    attempt.completed_by_any = max(attempt.completed_by_any, failure.completed_step or 0)
 
 
 def _parse_failure(fields: dict[str, Any]) -> Failure | None:
