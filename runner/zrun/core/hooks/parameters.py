@@ -7,7 +7,7 @@ An entry such as "_, optimizer, ..." for `GradScaler.step(self, optimizer, *args
     _       a parameter with any name, which the hooks take by its position
     ...     any further parameters. Without it, the hooks accept no others.
 
-If a new version of a library changes these parameters, patches.py treats the target as missing. Otherwise its hooks
+If a new version of a library changes these parameters, targets.py treats the target as missing. Otherwise its hooks
 would silently read the wrong argument.
 """
 

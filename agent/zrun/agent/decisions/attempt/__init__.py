@@ -2,4 +2,5 @@
 
 rank_failure.py and failure_details.py turn the record of one rank into a Failure.
 diagnostics.py asks for the ranks' stacks, and adds what they show.
+script_signals.py records what a script has done to the ranks that it has started itself.
 """
