@@ -187,6 +187,7 @@ class SpawnedGroup:
         """Whether to consider this member in the search for the cause of the group's failure.
 
         This leaves out a child that has died without an error or an exit code, as when the script has killed it.
+        Such a child still counts if zrun has ended it, or if it is in `killed_ranks`, as after an OOM kill.
         """
         if member is self.script or member.alive or member.error_report is not None or ended_by_us(member):
             return True

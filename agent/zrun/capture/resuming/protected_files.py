@@ -39,7 +39,8 @@ class ProtectedFiles:
         """Copy the protected files at or below `root`, which is about to change."""
         for path in [protected for protected in self.paths if f"{protected}/".startswith(f"{root}/")]:
             for file in kept_files.files_of(path):
-                # The loop may have deleted the file. If the copy fails for another reason, the tracker warns.
+                # The loop may have deleted the file. After any other failure, it is not put back either. The tracker
+                # may still back it up, but says nothing if that fails for a log.
                 with suppress(OSError):
                     self._copies[file] = self._tracker.preserve(file, self._attempt)
 
