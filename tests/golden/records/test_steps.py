@@ -46,7 +46,7 @@ def test_a_checkpoint_of_trainer_has_its_position_in_the_stream(ledger):
 def test_a_repeated_step_must_have_its_recorded_learning_rate(run):
     recorder = make_recorder()
     rates = LearningRates(recorder)
-    rates.start_comparing(attempt=1, resumed=8)
+    rates.start_comparing(attempt=1, resumed_step=8)
     optimizer = SimpleNamespace(param_groups=[{"lr": 0.01 * (1 - 8 / 25)}])
     assert rates.add(9, optimizer, at_once=False) == []
     (risk,) = rates.add(10, optimizer, at_once=False)
