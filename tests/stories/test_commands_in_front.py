@@ -59,7 +59,9 @@ class CommandRun(Run):
     ("words", "story"),
     [
         pytest.param("bash train.sh", Story("loop", (Kill(),)), id="shell-script"),
-        pytest.param("finetool train", Story("session", (Preempt(),), nodes=2), id="tool-on-two-nodes"),
+        pytest.param(
+            "finetool train", Story("session", (Preempt(),), nodes=2), id="tool-on-two-nodes", marks=pytest.mark.long
+        ),
         pytest.param(
             "bash train.sh",
             Story("trainer", (Kill(), Hang(), Preempt())),
