@@ -24,6 +24,8 @@ from benchmarks.scale import Cluster, start, submit, until
 from benchmarks.simulated_agents import RANKS
 from playwright.async_api import Browser, BrowserContext, async_playwright
 
+from zrun.spec.job import Restart
+
 LOADS: Final = 7
 WATCH: Final = """() => {
   const drawn = (what) => requestAnimationFrame(() => setTimeout(() => { window[what] ??= performance.now(); }));
@@ -100,14 +102,14 @@ async def measure(cluster: Cluster, nodes: int, seconds: float) -> dict[str, Any
         browser = await playwright.chromium.launch(executable_path=program, args=["--no-sandbox", "--disable-gpu"])
         await cluster.connect(1)
         beating = asyncio.create_task(cluster.beat(1.0))
-        small = await submit(http, cluster.folder / "runs" / "small-000001", 1)
+        small = await submit(http, cluster.folder / "runs" / "small-000001", 1, Restart().lease_s)
         await until(lambda: len(cluster.running) == 1)
         loads = [await time_a_load(browser, cluster, small) for _ in range(LOADS + 1)][1:]
         for name, times in zip(("shown_ms", "answered_ms"), zip(*loads, strict=True), strict=True):
             found[name] = {"median": round(statistics.median(times)), "worst": round(max(times))}
         if nodes:
             await cluster.connect(nodes + 1, first=1)
-            large = await submit(http, cluster.folder / "runs" / "large-000002", nodes)
+            large = await submit(http, cluster.folder / "runs" / "large-000002", nodes, Restart().lease_s)
             await until(lambda: len(cluster.running) > nodes)
             found["ranks"] = nodes * RANKS
             found["cores"] = await look_at_many(browser, cluster, large, seconds)
