@@ -13,6 +13,7 @@ import shutil
 import statistics
 import tempfile
 import time
+from contextlib import suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final
@@ -64,10 +65,11 @@ async def time_a_load(browser: Browser, cluster: Cluster, job: str) -> tuple[flo
 def cpu_of_browser() -> dict[str, float]:
     """Return the browser's CPU time, with software rendering (normally GPU work) counted separately."""
     spent = {"browser": 0.0, "in_place_of_a_gpu": 0.0}
-    for one in psutil.Process().children(recursive=True):
-        if "chrom" in one.name():
-            times = one.cpu_times()
-            spent["in_place_of_a_gpu" if "--type=gpu-process" in one.cmdline() else "browser"] += sum(times[:2])
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):  # the renderer of a closed page may just have ended
+            if "chrom" in process.name():
+                account = "in_place_of_a_gpu" if "--type=gpu-process" in process.cmdline() else "browser"
+                spent[account] += sum(process.cpu_times()[:2])
     return spent
 
 
