@@ -70,7 +70,7 @@ class Bundle:
             if not _loaded_marker(digest).exists():  # the local cache does not have these entries yet
                 data = file.read()
                 if hashlib.sha256(data).digest() != digest:
-                    return  # the file is damaged, so this rank compiles anew, and the next save replaces it
+                    return  # the file is damaged, so this rank recompiles, and the next save replaces it
                 torch.compiler.load_cache_artifacts(data)
                 _loaded_marker(digest).touch()
         self._stored_bytes = self._path.stat().st_size - _DIGEST_BYTES

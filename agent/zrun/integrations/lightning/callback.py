@@ -134,7 +134,7 @@ class Fit:
         """Wrap Lightning's creation of the loaders and their iterator, and restore the position in the data.
 
         By itself, Lightning restarts a loader without `state_dict` at its first batch. If the loader has workers, it
-        even has the order of epoch 0, because they begin to prefetch before the sampler is told the epoch.
+        even has the order of epoch 0, because they begin to prefetch before the sampler gets the epoch.
         """
         loop = self.trainer.fit_loop
         is_first_call = loop._combined_loader is None  # noqa: SLF001

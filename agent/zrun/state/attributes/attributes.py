@@ -187,7 +187,7 @@ class Attributes:
         is_freed = digests.is_dense(value) and value.numel() > 0 and not address(value)
         if is_freed or address(value) in self._addresses:
             return True
-        # An activation is computed anew in each step. A scalar with a `grad_fn` may be state, such as a sum of losses.
+        # An activation is recomputed in each step. A scalar with a `grad_fn` may be state, such as a sum of losses.
         return value.grad_fn is not None and value.numel() > 1
 
     def tensors_of(self, module: nn.Module) -> dict[str, torch.Tensor]:

@@ -72,7 +72,7 @@ def _owns_memory(value: Any) -> bool:
 def restore_within(node: Node, live: Any, view: View | None, owner: Any, viewer: Viewer) -> Any:
     """Return a value that lies inside the restored memory of `owner`, as a storage does after `torch.from_numpy`.
 
-    `live` is kept if it is at the saved offset. Otherwise a storage is made anew, and any other kind is MISSING.
+    `live` is kept if it is at the saved offset. Otherwise a storage is recreated, and any other kind is MISSING.
     """
     _, offset = node["within"]
     memory = viewer.view(owner).data

@@ -1,6 +1,6 @@
 """Pairs each saved object with at most one live value: the one at the same place, if it has the same kind and shape.
 
-A restarted script has built its objects anew. A resume updates them in place where it can, so it must know which live
+A restarted script has rebuilt its objects. A resume updates them in place where it can, so it must know which live
 value stands for which saved object.
 
 A *node* is the dict that describes one saved object, and a View describes a live value in the same terms. `shape` is

@@ -1,7 +1,7 @@
 """Tells which libraries may hold state of the training, and which are only *services*, such as logging or wandb.
 
 To save a captured loop, zrun follows the script's variables into the objects that they refer to. It need not look
-inside a logger, a lock or a process group, because the restarted script creates those anew.
+inside a logger, a lock or a process group, because the restarted script recreates those.
 """
 
 import random
