@@ -148,6 +148,8 @@ def check_source(outcome):
         assert outcome.resumed_step == outcome.records[1, 0].values("completed")[-1] >= EVENT_STEP
     elif row.source == "snapshot":
         tier = "peer" if needs_mirror else "memory"
+        if (row.start, row.event) == ("slurm", "node"):
+            tier = "disk"  # the other node writes the snapshot before the job is requeued
         assert outcome.verdict["attempts"][1]["resumed_from"]["tier"] == tier
     else:
         assert outcome.resumed_step % save_steps(row) == 0

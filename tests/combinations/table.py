@@ -71,8 +71,7 @@ class Row(NamedTuple):
         """What the job must resume from: the save at its preemption, a snapshot, or its last regular save."""
         if self.is_preempted and self.loop != "dcp":
             return "preemption"
-        is_requeued = self.event == "node" and self.start == "slurm"
-        if self.snapshots == "default" and not is_requeued:
+        if self.snapshots == "default":
             return "snapshot"
         return "regular"
 
