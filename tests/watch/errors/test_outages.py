@@ -25,59 +25,60 @@ from zrun.watch.errors.report import describe
 from zrun.watch.hook_installer import install_feature
 from zrun.watch.rank.context import RankContext
 
-TIMEOUT_S = 0.3
+AMPLE_S = 120
+"""A timeout is an outage too, so only the test of a silent server may reach one."""
 
 
-def with_urllib(url):
-    with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
+def with_urllib(url, timeout_s=AMPLE_S):
+    with urllib.request.urlopen(url, timeout=timeout_s) as response:
         response.read()
 
 
-def with_requests(url):
+def with_requests(url, timeout_s=AMPLE_S):
     import requests
 
-    requests.get(url, timeout=TIMEOUT_S).raise_for_status()
+    requests.get(url, timeout=timeout_s).raise_for_status()
 
 
-def with_retries(url):
+def with_retries(url, timeout_s=AMPLE_S):
     import requests
 
     with requests.Session() as session:
         retries = requests.adapters.Retry(1, status_forcelist=[429, 500, 503])
         session.mount("http://", requests.adapters.HTTPAdapter(max_retries=retries))
-        session.get(url, timeout=TIMEOUT_S).raise_for_status()
+        session.get(url, timeout=timeout_s).raise_for_status()
 
 
-def with_httpx(url):
+def with_httpx(url, timeout_s=AMPLE_S):
     import httpx2
 
-    httpx2.get(url, timeout=TIMEOUT_S).raise_for_status()
+    httpx2.get(url, timeout=timeout_s).raise_for_status()
 
 
-def with_fsspec(url):
+def with_fsspec(url, timeout_s=AMPLE_S):
     import aiohttp
     import fsspec
 
-    files = fsspec.filesystem("http", client_kwargs={"timeout": aiohttp.ClientTimeout(TIMEOUT_S)})
+    files = fsspec.filesystem("http", client_kwargs={"timeout": aiohttp.ClientTimeout(timeout_s)})
     with files.open(f"{url}/data") as file:
         file.read()
 
 
-def with_botocore(url):
+def with_botocore(url, timeout_s=AMPLE_S):
     import botocore.config
     import botocore.session
 
     config = botocore.config.Config(
-        signature_version=botocore.UNSIGNED, read_timeout=TIMEOUT_S, retries={"max_attempts": 0}
+        signature_version=botocore.UNSIGNED, read_timeout=timeout_s, retries={"max_attempts": 0}
     )
     client = botocore.session.get_session().create_client("s3", "us-east-1", endpoint_url=url, config=config)
     client.get_object(Bucket="bucket", Key="data")["Body"].read()
 
 
-def with_s3fs(url):
+def with_s3fs(url, timeout_s=AMPLE_S):
     import s3fs
 
-    config = {"read_timeout": TIMEOUT_S, "retries": {"max_attempts": 0}}
+    config = {"read_timeout": timeout_s, "retries": {"max_attempts": 0}}
     files = s3fs.S3FileSystem(anon=True, endpoint_url=url, config_kwargs=config, client_kwargs={"region_name": "x"})
     files.retries = 1
     files.cat_file("bucket/data")
@@ -122,7 +123,7 @@ def test_a_failing_server_is_an_outage(server, client, fault):
 @pytest.mark.parametrize("client", CLIENTS)
 def test_a_silent_server_and_a_closed_port_are_outages(server, client):
     server.fault = "silence"
-    assert outage_of(partial(client, server.url)) in ("server", "timeout")
+    assert outage_of(partial(client, server.url, timeout_s=0.3)) in ("server", "timeout")
     assert outage_of(partial(client, f"http://127.0.0.1:{free_ports(1)[0]}")) == "server"
 
 
@@ -149,13 +150,13 @@ def test_a_name_that_does_not_resolve_is_an_outage(client, monkeypatch):
 
 
 @pytest.mark.parametrize("client", [with_urllib, with_requests, with_fsspec, with_botocore])
-def test_an_untrusted_certificate_is_none(server, client):
+def test_an_untrusted_certificate_is_none(client):
     import trustme
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
-    server.socket = context.wrap_socket(server.socket, server_side=True)
-    assert outage_of(partial(client, server.url.replace("http", "https"))) is None
+    with running_server(tls=context) as server:
+        assert outage_of(partial(client, server.url.replace("http", "https"))) is None
 
 
 @pytest.fixture
