@@ -544,7 +544,6 @@ WITH_A_RISK = {
 QUICK = {
     "values of many types",
     "a header that the body changes",
-    "a prologue that saves",
     "a kernel that advances the generator differently",
 }
 

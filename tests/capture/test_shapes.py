@@ -155,7 +155,7 @@ MODULES = {"engine.py": ENGINE, "meters.py": METERS}
 @pytest.mark.parametrize(
     ("ranks", "wrap", "workers"),
     [
-        pytest.param(1, "pass", 2, id="workers"),
+        pytest.param(1, "pass", 2, id="workers", marks=pytest.mark.long),
         pytest.param(2, FULLY_SHARD, 0, id="fsdp2"),
         pytest.param(
             3,
@@ -232,6 +232,7 @@ def test_an_accelerate_loop_that_accumulates(make_loop, ranks):
     assert make_loop(ACCELERATE, ranks=ranks).kill_and_resume() is None
 
 
+@pytest.mark.long
 def test_a_resumed_loop_is_saved_and_resumed_again(make_loop):
     job = make_loop(epochs(), MODULES)
     job.change(save_every_steps=4)

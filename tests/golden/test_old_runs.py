@@ -11,9 +11,9 @@ from tests.support.golden.releases import ROUNDING
 
 HERE = Path(__file__).parent
 IN_CI = {
-    "0.1.0": {"ddp", "trainer"},
+    "0.1.0": {"ddp"},
     "0.2.0": {"fsdp"},
-    "0.3.0.dev0-bb1ae0d6": {"unedited-trainer", "unedited-lightning"},
+    "0.3.0.dev0-bb1ae0d6": {"unedited-lightning"},
     "0.5.0": {"unedited-trainer"},
 }
 SAVED_ONLY_TENSOR_ATTRIBUTES = "0.3.0.dev0-0eb8d70c"

@@ -34,6 +34,7 @@ def test_a_training_sample_is_reported_and_an_evaluations_is_not(tmp_path):
     assert all(read["spare"] not in (None, 5) for read in seen.values())
 
 
+@pytest.mark.long
 def test_a_validation_set_that_is_read_within_steps_is_not_taken_for_training_but_zipped_loaders_are(tmp_path):
     seen, _ = run_loops(tmp_path, "several")
     zipped = [seen.pop("first of two"), seen.pop("second of two")]
@@ -45,6 +46,7 @@ def test_a_validation_set_that_is_read_within_steps_is_not_taken_for_training_bu
     assert {name: read["is_training"] for name, read in seen.items()} == dict.fromkeys(seen, False)
 
 
+@pytest.mark.long
 def test_a_sample_of_another_shape_is_named_only_if_it_is_the_only_one_among_several(tmp_path):
     seen, _ = run_loops(tmp_path, "ragged")
     named = {name: read and read["index"] for name, read in seen.items()}

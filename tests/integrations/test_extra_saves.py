@@ -94,6 +94,7 @@ def test_trainers_starting_checkpoint_lasts_as_long_as_without_a_restart(attempt
     assert names("out") == names("plain")
 
 
+@pytest.mark.long
 def test_an_extra_save_does_not_become_trainers_best_checkpoint(attempt):
     best = {"eval_strategy": "steps", "eval_steps": 2, "load_best_model_at_end": True, "save_total_limit": 2}
     best |= {"scores": {4: 2.0, 6: 1.0}}
@@ -149,6 +150,7 @@ def test_lightnings_last_checkpoint_stays_and_a_script_can_go_on_from_the_extra_
     assert fit("out", resume="last", save_last=True, save_top_k=0) == 7
 
 
+@pytest.mark.long
 def test_a_script_that_names_its_last_checkpoint_still_resumes_from_the_extra_one(attempt):
     attempt(1, "lightning")
     with pytest.raises(CrashError):

@@ -43,6 +43,7 @@ json.dump(results, open(f"results.{1 + again}", "w"))
 
 
 @pytest.mark.extended
+@pytest.mark.long
 def test_a_restart_leaves_the_step_and_the_weights_as_they_were(make_stage):
     for attempt in (1, 2):
         stage = make_stage(attempt=attempt)
@@ -55,6 +56,7 @@ def test_a_restart_leaves_the_step_and_the_weights_as_they_were(make_stage):
 
 
 @pytest.mark.extended
+@pytest.mark.long
 def test_a_checkpoint_is_named_by_its_folder_although_the_model_is_saved_beside_it(make_stage):
     stage = make_stage()
     assert stage.launch(stage.script(TRAIN + "train('out').save_model()")).wait(250) == 0, stage.story()

@@ -81,6 +81,7 @@ sweeps = st.builds(
 
 @settings(max_examples=150, deadline=None, derandomize=True, database=None, suppress_health_check=list(HealthCheck))
 @given(sweep=sweeps)
+@pytest.mark.long
 def test_each_member_gets_its_own_run_and_no_work_is_lost(sweep):
     assume(sweep.preempted < sweep.members)
     # A requeue resumes its only run despite an edit, and cannot tell that from the next member's settings.

@@ -24,6 +24,7 @@ def test_jobs_never_share_a_resource_under_faults(tmp_path: Path, sample) -> Non
     many_days(tmp_path, len(sample(range(DAYS))))
 
 
+@pytest.mark.long
 def test_the_simulation_detects_a_job_that_gets_reports_of_foreign_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

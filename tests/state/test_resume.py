@@ -34,6 +34,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> Told:
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(("strategy", "world"), QUICK)
+@pytest.mark.long
 def test_a_job_that_was_killed_ends_as_if_it_had_not_been(told: Told, strategy: str, world: int) -> None:
     name = f"{strategy}-{world}"
     told.assert_same(name, f"{name}-broken", world, STEPS)
@@ -44,6 +45,7 @@ def test_a_job_that_was_killed_ends_as_if_it_had_not_been(told: Told, strategy: 
 
 
 @pytest.mark.e2e
+@pytest.mark.long
 def test_a_step_that_the_scaler_skips_is_a_step_and_its_scale_comes_back(told: Told) -> None:
     scales = [step["scale"]["scale"] for step in told.steps("ddp-3", 0)]
     assert scales[1:5] == [32.0, 16.0, 16.0, 32.0], "doubled after two good steps, halved by the third"

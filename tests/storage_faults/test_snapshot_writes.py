@@ -72,6 +72,7 @@ def test_the_next_attempt_commits_parts_that_are_all_there(allocation):
 
 
 @pytest.mark.parametrize("behind", [0, 2])
+@pytest.mark.long
 def test_nodes_with_different_newest_snapshots_write_the_one_that_is_complete(unmirrored, behind):
     unmirrored.nodes[behind].unseal(NEWEST_STEP)
     unmirrored.mirror()

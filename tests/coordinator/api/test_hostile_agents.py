@@ -185,6 +185,7 @@ def test_another_incarnation_of_an_agent_cannot_report_for_the_connected_one(wat
     still_served(honest)
 
 
+@pytest.mark.long
 def test_an_agent_that_sends_without_end_and_never_reads_delays_nobody(watched: Any) -> None:
     served, honest = watched
     deaf = FakeAgent(served, node="deaf").connect()
@@ -215,6 +216,7 @@ def test_an_unbounded_request_header_is_cut_off(watched: Any) -> None:
 
 
 @pytest.mark.parametrize("count", [300, pytest.param(20_000, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_a_connection_flood_locks_nobody_out(watched: Any, agent: Any, count: int) -> None:
     served, honest = watched
     held: list[socket.socket] = []

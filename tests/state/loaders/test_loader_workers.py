@@ -157,6 +157,7 @@ def test_a_restart_after_every_step_changes_nothing(workers, persistent, risks, 
 
 
 @pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.long
 def test_skipped_batches_are_not_loaded_again(persistent, risks):
     loads = multiprocessing.Value("i", 0)
     length = 300
@@ -172,6 +173,7 @@ def test_skipped_batches_are_not_loaded_again(persistent, risks):
 
 
 @pytest.mark.parametrize("stops", [pytest.param([5], marks=LONG), [5, 6, 10], pytest.param([3, 7], marks=LONG)])
+@pytest.mark.long
 def test_persistent_workers_keep_what_they_drew_for_batches_that_nobody_read(stops, risks, warnings):
     make = partial(loader_of, persistent_workers=True)
     options = {"epochs": 3, "limit": 5, "make_held_out": make}
@@ -179,6 +181,7 @@ def test_persistent_workers_keep_what_they_drew_for_batches_that_nobody_read(sto
     assert (risks, warnings) == ([], [])
 
 
+@pytest.mark.long
 def test_an_evaluation_loader_keeps_its_own_generator():
     options = {"epochs": 3, "limit": 2, "make_held_out": lambda: loader_of(generator=torch.Generator().manual_seed(4))}
     assert interrupted(loader_of, [3], **options) == undisturbed(loader_of, **options)
@@ -301,6 +304,7 @@ def test_an_error_of_worker_init_fn_is_not_hidden_by_the_restore():
 
 @pytest.mark.parametrize("stop", [7, pytest.param(BATCHES, marks=LONG)])
 @pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.long
 def test_another_number_of_workers_is_reported_if_they_draw(stop, persistent, risks):
     plain = partial(loader_of, range(BATCHES), persistent_workers=persistent)
     _, saved = attempt(plain, stop=stop)

@@ -512,6 +512,7 @@ def test_misuse_is_reported(tmp_path, data, body, message):
 
 
 @pytest.mark.extended
+@pytest.mark.long
 def test_accelerate_and_sampler_checks_on_two_ranks(tmp_path):
     command = [sys.executable, "-m", "tests.state.session.two_ranks_program", tmp_path / "ranks"]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], check=False)

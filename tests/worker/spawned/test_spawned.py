@@ -141,7 +141,7 @@ def restarted(make_stage, option, method):
     return second
 
 
-@pytest.mark.parametrize("method", [pytest.param("spawn", marks=pytest.mark.cold), "fork"])
+@pytest.mark.parametrize("method", [pytest.param("spawn", marks=[pytest.mark.cold, pytest.mark.long]), "fork"])
 def test_a_restart_hands_the_workers_their_checkpoint(make_stage, method):
     second = restarted(make_stage, "resume", method)
     assert second.out().split() == [str(step) for step in range(5, 11)]
