@@ -33,6 +33,8 @@ from zrun.wire.report import CheckpointInfo, Doing, Hello, JobReport, NodeReport
 UNMANAGED = {"legacy": True} if "legacy" in inspect.signature(connect).parameters else {}
 """Newer versions of websockets need this option to connect outside a `with` block."""
 DEADLINE_S = 120.0
+SHORT_LEASE = Restart(lease_s=3.0)
+"""Only for tests that lose a node, because a FakeAgent is silent whenever its test does something else."""
 PROGRAM = """
 import os, sys
 from pathlib import Path
@@ -52,7 +54,6 @@ def spec(name: str = "toy", **more: Any) -> JobSpec:
         name=name,
         run=["train.py"],
         nproc_per_node=2,
-        restart=more.pop("restart", Restart(lease_s=3.0)),
         watchdog=more.pop("watchdog", Watchdog()),
         **more,
     )
@@ -146,7 +147,9 @@ class Served:
         return self.process.wait(DEADLINE_S)
 
     def http(self) -> httpx2.Client:
-        return httpx2.Client(base_url=self.address, headers={"Authorization": f"Bearer {self.token}"}, timeout=10)
+        """The first request waits until the coordinator has imported its API."""
+        headers = {"Authorization": f"Bearer {self.token}"}
+        return httpx2.Client(base_url=self.address, headers=headers, timeout=DEADLINE_S)
 
     def get(self, path: str, **params: Any) -> Any:
         with self.http() as client:

@@ -112,14 +112,14 @@ def test_the_stream_delivers_changes_over_http(serve: Any, agent: Any, kit: Any,
 
     reader = threading.Thread(target=follow)
     reader.start()
-    assert ready.wait(10)
+    assert ready.wait(kit.DEADLINE_S)
     body = {"spec": kit.spec_to_dict(kit.spec("s")), "run_dir": str(tmp_path / "s-0001")}
     served.post("/api/jobs", body, 201)
     one = agent(served)
     one.report()
     one.order("s-0001", lambda o: o.run is not None)
     one.report("s-0001", doing=kit.Doing.RUNNING, attempt=1, seen=1, rows=kit.rows(4), resumed_step=0)
-    assert done.wait(20), seen
+    assert done.wait(kit.DEADLINE_S), seen
     reader.join()
     assert seen[-1][1] == "RUNNING"
     assert [int(n) for n, _ in seen] == sorted(int(n) for n, _ in seen)

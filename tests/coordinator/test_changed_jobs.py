@@ -144,6 +144,7 @@ def test_a_crash_leaves_a_roll_call_and_nothing_that_others_may_read(
     assert served.get("/api/jobs/toy/incidents/1")["roll_call"] == called
     assert served.get("/api/jobs/toy")["incidents"][0]["collective"] == "all_reduce #17"
     kit.eventually((folder / "verdict.json").exists)
+    served.kill()  # or it could rename a temporary file that is listed below
     for path in [tmp_path / "runs", folder, *folder.rglob("*"), *served.home.rglob("*")]:
         if path.name != "coordinator.log":  # the test's own
             assert path.stat().st_mode & 0o077 == 0, path

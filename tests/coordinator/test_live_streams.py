@@ -113,9 +113,9 @@ def test_an_evicted_job_ends_no_live_stream(site: Site, path: str) -> None:
 
 @pytest.mark.parametrize("path", STREAMS)
 @pytest.mark.parametrize("ends", ["its time is over", "the admin token was replaced"])
-def test_a_live_stream_ends_with_its_token(site: Site, path: str, ends: str) -> None:
+def test_a_live_stream_ends_with_its_token(site: Site, path: str, ends: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scene() -> None:
-        until = int(time.time()) + (2 if "time" in ends else 3600)
+        until = int(time.time()) + 3600
         site.changes.mark_changed("toy-0001")
         query = "job=toy-0001" if path == PAGE else ""
         async with reading(
@@ -123,7 +123,7 @@ def test_a_live_stream_ends_with_its_token(site: Site, path: str, ends: str) -> 
         ) as reader:
             await reader.until(lambda: reader.heard)
             if "time" in ends:
-                await asyncio.sleep(until - time.time() + 0.01)
+                monkeypatch.setattr(site.gated._auth, "_wall", lambda: until + 0.01)
             else:
                 site.keys.replace("another-token-of-enough-length")
             hand_in(site, "new-0002")

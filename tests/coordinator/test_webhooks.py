@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -118,9 +119,22 @@ def test_transient_errors_are_retried_and_permanent_ones_are_not(channel: Any) -
 
 
 def test_a_server_that_never_answers_costs_a_try_and_no_more(channel: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(webhook, "TRY_S", 0.5)
-    silent = channel(2)
-    outcome = send(silent.url)
+    post = webhook._post
+
+    async def post_to_a_silent_server(client: Any, _url: str, content: bytes) -> webhook.DeliveryResult:
+        with socket.create_server(("127.0.0.1", 0)) as silent, monkeypatch.context() as patch:
+            patch.setattr(webhook, "TRY_S", 0.5)
+            first_try = await post(client, f"http://127.0.0.1:{silent.getsockname()[1]}", content)
+        assert first_try.error == "TimeoutError"
+        return first_try
+
+    tries = iter([post_to_a_silent_server, post])
+
+    async def post_next(*arguments: Any) -> webhook.DeliveryResult:
+        return await next(tries)(*arguments)
+
+    monkeypatch.setattr(webhook, "_post", post_next)
+    outcome = send(channel().url)
     assert (outcome.delivered, outcome.tries) == (True, 2)
 
 

@@ -90,6 +90,9 @@ def test_kill_9_of_the_coordinator_costs_the_job_nothing(serve: Any, agent: Any,
     one.report(job, **running, rows=kit.rows(3))
     before = kit.eventually(lambda: (s := served.get(f"/api/jobs/{job}"))["state"] == "RUNNING" and s)
     jobs = served.get("/api/jobs")["jobs"]
+    # The API can be ahead of the journal, whereas this file gets only committed events.
+    events = served.home / "events.jsonl"
+    kit.eventually(lambda: events.exists() and "AttemptStarted" in events.read_text(), "the commit")
     served.kill()
     one.close()
     served.start(served.port)
@@ -109,7 +112,7 @@ def test_kill_9_of_the_coordinator_costs_the_job_nothing(serve: Any, agent: Any,
     one.expect(kit.Leave)
     one.close()
     assert served.ended() == 0
-    numbers = [json.loads(x).get("n") for x in (served.home / "events.jsonl").read_text().splitlines()]
+    numbers = [json.loads(x).get("n") for x in events.read_text().splitlines()]
     told = [n for n in numbers if n is not None]
     assert told == sorted(set(told)), "each event stands in events.jsonl once"
 

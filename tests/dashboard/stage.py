@@ -288,7 +288,7 @@ def raised(rank: int, node: str, step: int) -> Failure:
 
 def spec_of(name: str = "gpt2", nodes: int = 1, ranks: int = 8) -> JobSpec:
     """Restarts come at once, and nobody judges the pace of acted ranks."""
-    at_once = Restart(lease_s=3.0, backoff={"crash": Backoff(0.0, 0.0)})
+    at_once = Restart(backoff={"crash": Backoff(0.0, 0.0)})
     return JobSpec(
         name=name,
         run=["train.py"],

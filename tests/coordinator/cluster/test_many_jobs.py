@@ -89,7 +89,8 @@ def test_secrets_come_back_from_an_agent_before_another_node_runs_the_job(
     for node in nodes[:2]:
         node.report()
     body = {"secrets": {"KEY": "hunter22"}}
-    job = served.submit(kit.spec(nodes_min=2, nodes_max=2, secrets=["KEY"]), tmp_path / "toy-0001", **body)
+    spec = kit.spec(nodes_min=2, nodes_max=2, secrets=["KEY"], restart=kit.SHORT_LEASE)
+    job = served.submit(spec, tmp_path / "toy-0001", **body)
     for node in nodes[:2]:
         running(node, job, kit)
         assert node.configs[job].secrets == {"KEY": "hunter22"}

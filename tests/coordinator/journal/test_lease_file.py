@@ -45,10 +45,16 @@ def test_a_live_owner_keeps_the_lease_and_a_killed_one_loses_it_on_expiry(tmp_pa
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_owner_that_stalled_too_long_learns_that_it_lost_the_lease(tmp_path: Path) -> None:
+def test_an_owner_that_stalled_too_long_learns_that_it_lost_the_lease(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stall_ended = threading.Event()
+    confirm = LeaseFile.confirm
+    monkeypatch.setattr(LeaseFile, "confirm", lambda lease: stall_ended.wait(60) and confirm(lease))
     lost = threading.Event()
     first = LeaseFile(tmp_path / "lease", lost.set, lease_s=0.5)
     (tmp_path / "lease").write_text("elsewhere 1 0\n")
+    stall_ended.set()
     assert lost.wait(60)
     first.release()
     assert (tmp_path / "lease").read_text() == "elsewhere 1 0\n", "it is the other's"

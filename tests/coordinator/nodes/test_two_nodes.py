@@ -11,7 +11,8 @@ from zrun.wire.order import Ack, JobOrder, LaunchPlan
 
 def begun(serve: Any, agent: Any, kit: Any) -> tuple[Any, str, Any, Any]:
     """A job for two nodes whose attempt is ordered."""
-    served = serve(kit.spec(nodes_min=2, nodes_max=2))
+    served = serve(kit.spec(nodes_min=2, nodes_max=2, restart=kit.SHORT_LEASE))
+    served.get("/api/jobs")  # the first request imports the API, which can take longer than the lease
     one, two = agent(served, node="n1"), agent(served, node="n2", boot="boot2")
     for each in (one, two):
         each.report()
@@ -54,7 +55,12 @@ def test_a_lost_node_stops_the_healthy_workers_of_the_other(serve: Any, agent: A
     order = one.order(job, lambda o: o.ending is not None)
     assert "n2" in order.ending.why
     one.report(job, doing=kit.Doing.IDLE, attempt=1, seen=1, collected=1)
-    kit.eventually(lambda: "1 of 2 ready" in served.get("/api/jobs/toy")["reason"], "waiting for the node")
+
+    def reason() -> str:
+        one.report()  # a silent node does not count as ready
+        return str(served.get("/api/jobs/toy")["reason"])
+
+    kit.eventually(lambda: "1 of 2 ready" in reason(), "waiting for the node")
 
     def classes() -> list[str]:
         return [one["class"] for one in json.loads((served.home / "verdict.json").read_text())["incidents"]]

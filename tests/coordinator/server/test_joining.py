@@ -8,8 +8,9 @@ from typing import Any
 import httpx2
 import pytest
 import trustme
+from tests.coordinator.conftest import DEADLINE_S
 from websockets.asyncio import client as async_client
-from websockets.exceptions import InvalidStatus
+from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import connect
 
 from zrun.agent.net.credential import Credential
@@ -18,11 +19,11 @@ from zrun.core.errors import UsageError
 from zrun.decisions.events import JoinAllowed, NodeJoined
 from zrun.decisions.scheduling.node_quarantine import NodeRegistry
 from zrun.wire.frames import PROTOCOL, decode_down, encode
-from zrun.wire.order import Welcome
-from zrun.wire.report import Hello
+from zrun.wire.order import Ack, Order, Welcome
+from zrun.wire.report import Hello, NodeReport, Vitals
 
 
-def hello(served: Any, token: str, node: str = "n1", boot: str = "b1") -> Any:
+def hello(served: Any, token: str, node: str = "n1", boot: str = "b1", *, reports: bool = False) -> Any:
     """What is answered to an agent that comes with this token, or the reason for which the door closes."""
     with connect(
         f"ws://127.0.0.1:{served.port}/api/agents",
@@ -31,11 +32,11 @@ def hello(served: Any, token: str, node: str = "n1", boot: str = "b1") -> Any:
         close_timeout=1,
     ) as socket:
         socket.send(encode(Hello(PROTOCOL, node, boot, "test")))
+        if reports:
+            socket.send(encode(NodeReport(node, boot, 1, 0, {}, Vitals(), 0.0)))
         try:
-            frame = socket.recv(timeout=1.0)
-        except TimeoutError:
-            return None
-        except Exception:
+            frame = socket.recv(timeout=DEADLINE_S)
+        except ConnectionClosed:
             return socket.protocol.close_reason
         assert isinstance(frame, bytes)
         return decode_down(frame)
@@ -51,7 +52,8 @@ def test_a_join_token_lets_one_node_in_once_and_gives_it_a_credential_of_its_own
     assert "was used by node 'n1'" in hello(served, invited, "n1", "b2")
     served.kill()
     served.start(served.port)
-    assert hello(served, welcome.credential, "n1", "b2") is None, "it may come back, also to the next coordinator"
+    answer = hello(served, welcome.credential, "n1", "b2", reports=True)
+    assert isinstance(answer, Ack | Order), "it may come back, also to the next coordinator"
     assert "not for a node called 'n2'" in hello(served, welcome.credential, "n2")
     assert "was used by" in hello(served, invited, "n2")
     for token in (invited, welcome.credential):

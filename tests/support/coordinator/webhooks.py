@@ -2,13 +2,12 @@
 
 import json
 import threading
-import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 
 class Channel:
-    """Takes what is posted; answers with `answers` first, then 200. A number below 100: seconds of silence."""
+    """Takes what is posted; answers with `answers` first, then 200."""
 
     def __init__(self, *answers: int) -> None:
         self.answers = list(answers)
@@ -24,9 +23,6 @@ class Channel:
                     if code == 200:
                         channel.posts.append({"path": self.path, **body})
                         channel.came.notify_all()
-                if code < 100:
-                    time.sleep(code)
-                    return
                 self.send_response(code)
                 self.end_headers()
                 self.wfile.write(b"ok" if code == 200 else b"not now")
