@@ -5,6 +5,17 @@ from typing import Any
 from tests.worker.stage import Stage
 
 REPORTED = {"last-words", "leaving", "caught", "handled", "thread-ended"}
+WAIT_FOR_TWO_CHECKS = """
+import threading
+from zrun.watch.rank.context import current_rank
+
+def wait_for_two_checks():
+    polls = threading.Semaphore(0)
+    current_rank().pollers.append(lambda at_boundary: polls.release())
+    for _ in range(3):  # each check follows a poll
+        polls.acquire()
+"""
+"""The start of a script that waits for the watcher, which reports what two checks in a row have seen."""
 
 
 def reported(stage: Stage, text: str) -> list[str]:

@@ -1,35 +1,38 @@
 """The events that a rank sends while an exception unwinds. Uses real processes without torch."""
 
 import pytest
-from tests.support.watch.error_notes import of_exceptions, reported
+from tests.support.watch.error_notes import WAIT_FOR_TWO_CHECKS, of_exceptions, reported
 from tests.worker.stage import Stage
 
-SLOW_FINALLY = """
+SLOW_FINALLY = f"""{WAIT_FOR_TWO_CHECKS}
+from zrun.worker import script_end
+script_end._QUICK_FLUSH_S = 60  # a slower flush sends reports of its own
 try:
     raise ValueError("bad sample")
 finally:
-    time.sleep(0.6)
+    wait_for_two_checks()
+    print(time.time())
 """
-RETRY = """
-for wait_s in (0.4, 0.3):
+RETRY = f"""{WAIT_FOR_TWO_CHECKS}
+for _ in range(2):
     try:
         try:
             raise OSError("away")
         finally:
-            time.sleep(wait_s)
+            wait_for_two_checks()
     except OSError:
-        time.sleep(wait_s)
-time.sleep(0.3)
+        wait_for_two_checks()
+wait_for_two_checks()
 """
-SWALLOWED_WITH = """
+SWALLOWED_WITH = f"""{WAIT_FOR_TWO_CHECKS}
 class Deaf:
     def __enter__(self): return self
     def __exit__(self, *_):
-        time.sleep(0.4)
+        wait_for_two_checks()
         return True
 with Deaf():
     raise ValueError
-time.sleep(0.3)
+wait_for_two_checks()
 """
 THREAD = """
 import threading
@@ -64,7 +67,7 @@ def test_an_escaping_exception_is_reported_during_cleanup_with_its_raise_time(ba
     assert reported(bare, SLOW_FINALLY) == ["last-words", "leaving", "last-words!"]
     first, leaving, final = of_exceptions(bare)
     assert final["at"] == first["at"]
-    assert leaving["at"] - first["at"] < 0.5, "while the cleanup still runs"
+    assert leaving["at"] <= float(bare.out()), "while the cleanup still runs"
 
 
 def test_a_retry_loop_is_never_reported_as_escaping(bare: Stage) -> None:

@@ -92,7 +92,8 @@ def test_zruns_instrumentation_keeps_none_of_the_scripts_objects_alive(stage: St
 
 def test_files_left_open_are_flushed_before_the_error_report_of_a_script_that_raises(bare: Stage) -> None:
     """The agent does not wait for a failed rank that stands still, as this one does."""
-    bare.script(f"{WRITES}\nimport time\nsys.excepthook = lambda *_: time.sleep(60)\nraise ValueError('x')")
+    patience = "from zrun.worker import script_end\nscript_end._SLOW_FLUSH_S = 60"
+    bare.script(f"{WRITES}\n{patience}\nimport time\nsys.excepthook = lambda *_: time.sleep(60)\nraise ValueError('x')")
     bare.start("train.py")
     bare.note("last-words", final=True)
     assert (bare.folder / "plain.csv").read_text() == "1,2\n"
