@@ -29,6 +29,8 @@ from zrun.wire.report import Doing, Hello, JobReport, NodeReport
 
 STAND_INS = Path(__file__).with_name("stand_ins")
 TOKEN = "0123456789abcdef"
+START_LIMIT_S = 120.0
+"""For a wait that may span several starts of Python. A script that must be ended by zrun sleeps for longer."""
 
 
 def plan(attempt: int, nproc: int = 2) -> LaunchPlan:
@@ -84,7 +86,7 @@ class FakeCoordinator:
     async def end(self, attempt: int, how: End = End.KILL, within_s: float = 5.0, **more: Any) -> None:
         await self.order(JobOrder(ending=Ending(how, within_s, "a test says so"), attempt=attempt, **more))
 
-    async def until(self, what: Callable[[JobReport], bool], limit_s: float = 20.0) -> JobReport:
+    async def until(self, what: Callable[[JobReport], bool], limit_s: float = START_LIMIT_S) -> JobReport:
         """The first report, from now on, of which `what` is true."""
         deadline = time.monotonic() + limit_s
         while True:
@@ -112,7 +114,7 @@ class FakeCoordinator:
         await self.say(Leave("the test is over"))
 
     async def connected(self, boot_before: str = "") -> None:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + START_LIMIT_S
         while self.hello is None or self.hello.boot == boot_before or not self.reports:
             self.heard.clear()
             await asyncio.wait_for(self.heard.wait(), max(0.01, deadline - time.monotonic()))
@@ -187,6 +189,16 @@ def place(tmp_path: Path) -> Iterator[Place]:
     for pid in bearers(job):
         os.kill(pid, signal.SIGKILL)
     assert not left_in_shm(job)
+
+
+@pytest.fixture
+def patient_stacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that read a stack. By default, the agent does without one that takes more than a moment."""
+    monkeypatch.setattr("zrun.agent.monitor.stacks.ANSWER_S", 10.0)
+    monkeypatch.setattr("zrun.agent.monitor.stacks.LIMIT_S", 60.0)
+    monkeypatch.setattr("zrun.agent.decisions.attempt.diagnostics.COLLECT_LIMIT_S", 600.0)
+    monkeypatch.setattr("zrun.agent.decisions.attempt.diagnostics.COLLECT_BEFORE_KILL_S", 600.0)
+    monkeypatch.setattr("zrun.agent.decisions.exits.lingering.EVIDENCE_S", 600.0)
 
 
 def bearers(job: str) -> list[int]:

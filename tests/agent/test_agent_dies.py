@@ -13,6 +13,7 @@ import pytest
 
 from zrun.agent.shim.lease import MAX_PAUSE_S
 from zrun.core.host import procfs
+from zrun.core.ipc.rows import unpack_rows
 from zrun.wire.order import End, JobOrder, Leave
 from zrun.wire.report import Doing
 
@@ -57,10 +58,13 @@ def test_no_process_outlives_its_agent(
             try:
                 await fake.connected()
                 await fake.run(1)
+                # A rank has printed its line once it is in a step.
+                await fake.until(lambda r: bool(r.rows) and all(row.step > 0 for row in unpack_rows(r.rows)))
                 await fake.until(lambda r: len(living()) >= 11)
                 assert shared_memory()
                 first.send_signal(number)
-                took = await gone(living, 2.0 if number == signal.SIGKILL else 3 * MAX_PAUSE_S)
+                # The shim must notice a death without waiting for the lease to expire.
+                took = await gone(living, MAX_PAUSE_S / 2 if number == signal.SIGKILL else 3 * MAX_PAUSE_S)
                 print(f"gone after {took:.2f} s")
             finally:
                 first.kill()

@@ -5,6 +5,8 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from zrun.core.ipc.rows import RowFlag, unpack_rows
 from zrun.wire.order import End, JobOrder
 from zrun.wire.report import Doing
@@ -19,7 +21,7 @@ KILLED = """
 import os, signal, pathlib, time
 this.session()
 for n in range(1, 1000):
-    step(n, 60 if rank == 0 and os.environ["ZRUN_ATTEMPT"] == "1" else 0.01)  # in a step when its stack is taken
+    step(n, 600 if rank == 0 and os.environ["ZRUN_ATTEMPT"] == "1" else 0.01)  # in a step when its stack is taken
     print("line", n)
     if n == 5 and rank == 1 and os.environ["ZRUN_ATTEMPT"] == "1":
         print("the last line", end="")
@@ -56,6 +58,7 @@ def test_a_job_is_run_to_its_end_and_its_lines_carry_their_step(place: Any, livi
         assert {line["node"] for line in lines} == {"a"}
 
 
+@pytest.mark.usefixtures("patient_stacks")
 def test_a_killed_rank_fails_the_attempt_and_the_next_one_runs(place: Any, living: Callable[[], list[int]]) -> None:
     async def story() -> None:
         async with place.coordinator(place.config(KILLED)) as fake, place.agent(fake):
@@ -65,6 +68,7 @@ def test_a_killed_rank_fails_the_attempt_and_the_next_one_runs(place: Any, livin
             assert (failure["rank"], failure["signal"], failure["kind"]) == (1, "SIGKILL", "signaled")
             assert failure["step"] == 5
             assert failure["last_lines"][-1] == "the last line"
+            await fake.until(lambda r: unpack_rows(r.rows)[0].step == 1)
             await fake.end(1, End.KILL, collect=1)
             idle = await fake.until_doing(Doing.IDLE, 1)
             assert idle.collected == 1
@@ -105,7 +109,7 @@ def test_all_ranks_save_and_stop_at_one_step(place: Any) -> None:
 
 
 def test_a_rank_that_raises_is_reported_with_its_message(place: Any) -> None:
-    script = "this.session()\nstep(1)\nif rank == 1: raise ValueError('bad sample')\nimport time; time.sleep(60)\n"
+    script = "this.session()\nstep(1)\nif rank == 1: raise ValueError('bad sample')\nimport time; time.sleep(600)\n"
 
     async def story() -> None:
         async with place.coordinator(place.config(script)) as fake, place.agent(fake):

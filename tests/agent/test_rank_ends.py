@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from zrun.agent.decisions import start
+from zrun.agent.decisions.state import NodeState
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag, unpack_rows
 from zrun.wire.order import End
@@ -27,7 +29,7 @@ def fails(place: Any, script: str, **spec: Any) -> dict[str, Any]:
     return asyncio.run(story())
 
 
-WAIT = "\nimport time; time.sleep(60)"
+WAIT = "\nimport time; time.sleep(600)"
 
 
 @pytest.mark.parametrize(
@@ -47,7 +49,7 @@ def test_code_or_signal_comes_from_the_zombie(
 
 def test_a_rank_that_leaves_with_0_while_others_continue_is_early(place: Any) -> None:
     script = "import os\nthis.session()\nfor n in range(1, 100000):\n    step(n)\n    if rank == 1: os._exit(0)"
-    failure = fails(place, script)
+    failure = fails(place, script, watchdog={"exit_s": 600.0})
     assert (failure["rank"], failure["kind"]) == (1, "early-exit")
 
 
@@ -58,7 +60,10 @@ import os, time
 from zrun.core.ipc.events import RankEventKind
 if rank == 1:
     notes.write(RankEventKind.ERROR_REPORT, final=False, exception="ValueError", message="the cause", step=0)
-    time.sleep(60)
+    open("reported", "w").close()
+    time.sleep(600)
+while not os.path.exists("reported"):
+    time.sleep(0.01)
 time.sleep(0.3)
 os._exit(1)
 """
@@ -66,10 +71,21 @@ os._exit(1)
     assert (failure["rank"], failure["exception"]) == (1, "ValueError")
 
 
+@pytest.mark.usefixtures("patient_stacks")
 def test_a_process_that_stays_after_its_script_is_ended_without_blame(
     place: Any, living: Callable[[], list[int]]
 ) -> None:
-    script = "import threading, time\nif rank == 0: threading.Thread(target=time.sleep, args=(60,)).start()"
+    script = """
+import os, threading, time
+def stay():
+    threading.main_thread().join()
+    open("finished", "w").close()
+    time.sleep(600)
+if rank == 0:
+    threading.Thread(target=stay).start()
+while rank == 1 and not os.path.exists("finished"):  # an exit ahead of rank 0's script could count as early
+    time.sleep(0.01)
+"""
 
     async def story() -> None:
         config = place.config(script, watchdog={"exit_s": 0.5})
@@ -84,6 +100,7 @@ def test_a_process_that_stays_after_its_script_is_ended_without_blame(
     assert (place.run_dir / "node-a" / "attempt-1" / "lingering" / "stacks" / "rank-0.txt").exists()
 
 
+@pytest.mark.usefixtures("patient_stacks")
 def test_a_stopped_rank_is_seen_and_looked_into(place: Any) -> None:
     script = "import os, signal\nthis.session()\nstep(1)\nif rank == 1: os.kill(os.getpid(), signal.SIGSTOP)" + WAIT
 
@@ -109,7 +126,7 @@ import time
 from zrun.core.ipc.events import RankEventKind
 if rank == 1:
     notes.write(RankEventKind.ERROR_REPORT, final=True, exception=None, exit_code=75, step=0)
-time.sleep(60)
+time.sleep(600)
 """
 
     async def story() -> dict[int, Any]:
@@ -126,7 +143,8 @@ time.sleep(60)
     assert "SIGKILL" in failures[0]["message"]
 
 
-@pytest.mark.parametrize("how", ["time.sleep(60)", "os.kill(os.getpid(), signal.SIGSTOP)"])
+@pytest.mark.parametrize("how", ["time.sleep(600)", "os.kill(os.getpid(), signal.SIGSTOP)"])
+@pytest.mark.usefixtures("patient_stacks")
 def test_the_line_at_which_a_rank_hung_is_reported_once_its_stack_was_taken(place: Any, how: str) -> None:
     script = f"import os, signal, time\nthis.session()\nstep(1)\n\ndef load():\n    this.heartbeat.enter_phase(7, 'load'); {how}\n\nload()"
 
@@ -141,6 +159,7 @@ def test_the_line_at_which_a_rank_hung_is_reported_once_its_stack_was_taken(plac
     assert asyncio.run(story()) == {0: "train.py:6", 1: "train.py:6"}
 
 
+@pytest.mark.usefixtures("patient_stacks")
 def test_a_fatal_signals_own_stack_is_evidence_and_names_the_line(place: Any) -> None:
     script = (
         "import faulthandler, ctypes, time\nif rank == 1:\n    faulthandler.enable(this.dump)\n    ctypes.string_at(0)"
@@ -158,8 +177,18 @@ def test_a_fatal_signals_own_stack_is_evidence_and_names_the_line(place: Any) ->
     assert "Segmentation fault" in (place.run_dir / "incidents" / "0001" / "stacks" / "rank-1.txt").read_text()
 
 
-def test_setup_that_does_not_end_is_ended_and_says_so(place: Any, living: Callable[[], list[int]]) -> None:
-    failure = fails(place, "pass", setup="echo begun; sleep 60 & sleep 60", watchdog={"setup_s": 0.5})
+def test_setup_that_does_not_end_is_ended_and_says_so(
+    place: Any, living: Callable[[], list[int]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    drive_start = start.drive_start
+
+    def drive_once_printed(state: NodeState) -> None:
+        """Hold the timeout back while the shell is still starting."""
+        if not state.record.setup_running or (place.work / "printed").exists():
+            drive_start(state)
+
+    monkeypatch.setattr(start, "drive_start", drive_once_printed)
+    failure = fails(place, "pass", setup="echo begun; touch printed; sleep 600 & sleep 600", watchdog={"setup_s": 0.5})
     assert (failure["kind"], failure["signal"], failure["exit_code"]) == ("setup", None, None)
     assert failure["message"] == "the setup commands did not finish within 0.5 s (watchdog.setup)"
     assert failure["last_lines"][0] == "begun"  # the shell may still say that its sleep was killed

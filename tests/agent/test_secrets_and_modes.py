@@ -30,7 +30,7 @@ heartbeat.put_metrics({"note": value})
 step(1)
 if rank == 1:
     raise ValueError(value)
-time.sleep(60)
+time.sleep(600)
 """
 
 
@@ -146,7 +146,7 @@ from zrun.core.ipc.heartbeat import Phase
 this.session()
 if rank == 1:
     heartbeat.enter_phase(Phase.OWN, "tokenize")
-time.sleep(60)
+time.sleep(600)
 """
 
     async def story() -> None:

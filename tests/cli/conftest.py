@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from zrun.cli.launcher import descriptors
-from zrun.client import registry
+from zrun.client import disk_use, registry
+from zrun.core.host import storage_thread
 from zrun.core.run_dir import RunFolder
 
 
@@ -21,6 +22,13 @@ from zrun.core.run_dir import RunFolder
 def no_inherited_descriptors(monkeypatch):
     """These tests call the CLI in their own process, where gloo has left inheritable descriptors of earlier tests."""
     monkeypatch.setattr(descriptors, "_inherited", list)
+
+
+@pytest.fixture(autouse=True)
+def patient_storage(monkeypatch):
+    """Commands leave out what the storage is slow to tell, and a busy machine must not look like slow storage."""
+    monkeypatch.setattr(disk_use, "BUDGET_S", 60.0)
+    monkeypatch.setattr(storage_thread, "STALL_S", 60.0)
 
 
 @pytest.fixture

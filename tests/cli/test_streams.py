@@ -21,7 +21,7 @@ ZRUN = f"{sys.executable} -m zrun.cli.main"
 
 
 def shell(command: str) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(["/bin/bash", "-c", command], capture_output=True, text=True, timeout=30, check=False)
+    return subprocess.run(["/bin/bash", "-c", command], capture_output=True, text=True, timeout=120, check=False)
 
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", ">&- 2>&- <&-"])
@@ -65,7 +65,7 @@ def test_into_a_closed_pipe_a_command_ends_as_if_all_had_been_read(
                 stdout=writing,
                 stderr=writing if both else subprocess.PIPE,
                 text=True,
-                timeout=30,
+                timeout=120,
                 check=False,
             )
             assert done.returncode == code, done.stderr

@@ -5,7 +5,9 @@ import signal
 import subprocess
 from pathlib import Path
 
+import psutil
 import pytest
+from tests.e2e.conftest import until
 
 from zrun.core import env
 from zrun.core.ipc.injected_faults import Drill
@@ -46,6 +48,8 @@ def test_a_checkpoint_is_damaged_and_a_rank_killed_whatever_the_folder_is_called
     shard = saved(drill)
     with subprocess.Popen(["sleep", "600"], env={**os.environ, env.DRILL: drill.to_json()}) as rank:
         try:
+            # Popen returns during the exec, before /proc shows the new environment.
+            until("the environment", lambda: env.DRILL in psutil.Process(rank.pid).environ())
             looked(drill, rank.pid)
             assert rank.wait(20) == -signal.SIGKILL
         finally:

@@ -19,6 +19,7 @@ def plan(*ports: int, own: int = 0) -> LaunchPlan:
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connectivity_check, "TIMEOUT_S", 0.5)
+    monkeypatch.setattr(connectivity_check, "_CONNECT_TIMEOUT_S", 60.0)  # every port here accepts or refuses
 
 
 def closed_port() -> int:

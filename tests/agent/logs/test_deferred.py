@@ -15,6 +15,7 @@ from zrun.core.host.storage_thread import StorageStalledError, StorageThread
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_an_append_that_meets_a_stall_is_written_exactly_once(tmp_path, monkeypatch, fails):
+    monkeypatch.setattr(storage_thread, "STALL_S", 60.0)  # only the late append is meant to stall
     offsets, storage, answer = OffsetFile(tmp_path / "offset"), StorageThread(), threading.Event()
     file = LogFile(tmp_path / "log", 1 << 20, offsets)
     log = DeferredLog(file, storage)

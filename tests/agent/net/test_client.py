@@ -99,8 +99,8 @@ def test_a_rejected_agent_with_ranks_retries_with_backoff(
             socket = await one.let_in.get()
             one.objection = "this join token was used by node 'c'"
             await socket.close()
-            await asyncio.sleep(2.0)
-            assert 1 <= one.turned_away.qsize() <= 6
+            await asyncio.gather(one.turned_away.get(), asyncio.sleep(2.0))
+            assert one.turned_away.qsize() <= 5, "the tries after the first"
             one.objection = ""
             await (await one.let_in.get()).send(encode(Leave()))
             assert await task == Exit.DONE

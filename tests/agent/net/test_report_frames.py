@@ -50,7 +50,7 @@ if rank == 1:
     os.write(1, b'{"msg": "ERROR \\\\ud800"}\\n')
     os.write(notes._fd, b'{"kind": "last-words", "at": 1.0, "final": true, "exception": "E", "message": "x\\\\ud800"}\\n')
     os._exit(1)
-import time; time.sleep(60)
+import time; time.sleep(600)
 """
 
     async def story() -> None:

@@ -64,14 +64,14 @@ def test_a_kill_reaches_processes_that_left_their_session_parent_descriptors_and
 def test_a_dead_or_stopped_shim_is_replaced_by_one_that_kills_its_process_tree(
     tmp_path: Path, number: int, means: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zrun.agent.shim.client.SHIM_TIMEOUT_S", 6.0)
-
     async def story(one: Bench) -> None:
         one.more = ["--no-cgroup"] if means != "cgroup" else []
         family = await with_all_escaped(one)
         await one.until(one.unmarked)  # the daemon was seen
         os.kill(one.shim(), number)
-        await one.until(lambda: one.message("lost"), 20)
+        with monkeypatch.context() as patch:  # not while a shim starts, when it is silent too
+            patch.setattr("zrun.agent.shim.client.SHIM_TIMEOUT_S", 6.0)
+            await one.until(lambda: one.message("lost"), 20)
         await one.start()
         assert one.message("ready")["left"] == []
         assert living(family) == set()
@@ -108,8 +108,9 @@ def test_snapshots_outlive_a_lease_kill_and_late_requests_start_nothing(tmp_path
     play(tmp_path, story)
 
 
-def test_a_shim_that_waits_for_a_stopped_one_ends_it(tmp_path: Path) -> None:
+def test_a_shim_that_waits_for_a_stopped_one_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Both the agent and its shim are gone, but the shim holds the lock."""
+    monkeypatch.setattr("zrun.agent.shim.client.SHIM_TIMEOUT_S", 600.0)  # or the old client could be what ends it
 
     async def story(one: Bench) -> None:
         family = await with_all_escaped(one)

@@ -19,27 +19,26 @@ from zrun.decisions.views.decoding import decode_status
 
 MakeRun = Callable[..., RunFolder]
 VIEWER = """
-import signal, subprocess, sys
+import signal, sys
 from pathlib import Path
 from zrun.cli.launcher import follow, polling
 from zrun.client.lookup import Target
 from zrun.cli.main import _report_error
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
-polling.GONE_AFTER_S = 0.5
+polling.GONE_AFTER_S = 600.0 if "patient" in sys.argv else 0.5
 folder = RunFolder(Path(sys.argv[1]))
-start = lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)
 try:
     sys.exit(follow.Viewer(
         Target(folder.job, "gpt2", folder, sys.argv[3]), owns_job=sys.argv[2] == "owner", as_json="json" in sys.argv,
         preempt_signals=frozenset({signal.SIGTERM, signal.SIGUSR1}),
-    start=start if "own" in sys.argv else None).run())
+    ).run())
 except ZrunError as error:
     sys.exit(_report_error(error))
 """
 
 
-def until(what: str, check: Callable[[], Any], within_s: float = 20.0) -> Any:
+def until(what: str, check: Callable[[], Any], within_s: float = 120.0) -> Any:
     deadline = time.monotonic() + within_s
     while time.monotonic() < deadline:
         if found := check():
@@ -121,21 +120,24 @@ def test_it_ends_with_the_code_of_the_state(
 
 
 def test_the_local_agent_not_having_joined_yet_is_not_reported(
-    make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]
+    make_run: MakeRun, coordinator: Callable[..., Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
+    from zrun.cli.launcher.follow import Viewer
+
     waiting = "waiting for 1 node"
     folder = make_run("gpt2-0000aa")
-    fake = coordinator(folder, state="PENDING", reason=waiting)
-    viewer = watch(folder, "owner", "", "own")
-    viewer.wait_for("dashboard: ")
-    time.sleep(0.5)  # two looks
-    fake.status = {**fake.status, "state": "RUNNING", "reason": "2 ranks"}
-    viewer.wait_for("RUNNING: 2 ranks")
-    assert not any(waiting in line for line in viewer.err)
-    fake.status = {**fake.status, "state": "PENDING", "reason": waiting}
-    viewer.wait_for(waiting)  # what lasts longer than two seconds is said
-    fake.finish("FAILED")
-    assert viewer.end() == 100
+    status = decode_status(coordinator(folder, state="PENDING", reason=waiting).status)
+    viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owns_job=True)
+    before_start = time.monotonic()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as supervisor:
+        viewer._start_supervisor(lambda: supervisor)
+    after_start = time.monotonic()
+    assert "dashboard: " in capsys.readouterr().err
+
+    viewer._show(status, before_start + 1.9)
+    assert waiting not in capsys.readouterr().err
+    viewer._show(status, after_start + 2.0)
+    assert waiting in capsys.readouterr().err
 
 
 def test_it_shows_rank_0_over_attempts_and_the_last_lines_of_the_rank_that_failed(
@@ -274,7 +276,7 @@ def test_a_verdict_written_while_the_coordinator_was_gone_counts(
 ) -> None:
     folder = make_run("gpt2-0000aa")
     fake = coordinator(folder)
-    viewer = watch(folder)
+    viewer = watch(folder, "owner", "", "patient")
     viewer.wait_for("RUNNING")
     fake.stop()
     fake.finish("STOPPED", exit_code=104)

@@ -25,7 +25,7 @@ def test_a_flag_that_a_signal_handler_raises_while_another_is_being_raised_stays
     lost = 0
     deadline = time.monotonic() + 1.0
     try:
-        while time.monotonic() < deadline:
+        while rings <= 100 or time.monotonic() < deadline:
             rung = rings
             signal.setitimer(signal.ITIMER_REAL, 0.00005)  # once: a handler must not be interrupted by itself
             while rings == rung:
@@ -35,5 +35,4 @@ def test_a_flag_that_a_signal_handler_raises_while_another_is_being_raised_stays
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-    assert rings > 100
     assert lost == 0

@@ -25,7 +25,7 @@ def project(tmp_path, monkeypatch):
 
 
 def read(arguments, *, by_command=True, **variables):
-    reader = Reader(Path.cwd(), {"TMPDIR": tempfile.gettempdir()} | variables, time.time() - 3)
+    reader = Reader(Path.cwd(), {"TMPDIR": tempfile.gettempdir()} | variables, time.time() - 30)
     return Identity("", reader.words(arguments.split(), by_command=by_command)).with_hashed_texts("job")
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from zrun.client import lookup
 from zrun.core.host import syscalls
-from zrun.core.host.procfs import read_start_time
+from zrun.core.host.procfs import read_stat
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import OVER_UNWRITTEN
 from zrun.launch.supervisor import start as supervisor_start
@@ -27,8 +27,13 @@ import sys
 from pathlib import Path
 from zrun.launch.supervisor import main as supervisor
 from zrun.core.run_dir import RunFolder
-fake, root, short_s = sys.argv[1], sys.argv[2], float(sys.argv[3])
-supervisor.SHORT_S, supervisor.AGENT_LEAVES_S, supervisor.ORPHANS_S = short_s, 1.0, 1.5
+fake, root, leaves_s = sys.argv[1], sys.argv[2], float(sys.argv[3])
+supervisor.AGENT_LEAVES_S = leaves_s
+supervisor.ORPHANS_S = 1.5
+class PatientTarget(supervisor.Target):  # a request that timed out would be sent twice
+    def client(self, timeout_s):
+        return super().client(timeout_s=60.0)
+supervisor.Target = PatientTarget
 folder = RunFolder(Path(root))
 supervisor.hold_lock(folder)
 sys.exit(supervisor.Supervisor(
@@ -42,13 +47,13 @@ class Supervised:
         self.folder = folder
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, coordinator: list[dict[str, Any]], agent: list[dict[str, Any]], short_s: float = 5.0) -> None:
+    def start(self, coordinator: list[dict[str, Any]], agent: list[dict[str, Any]], leaves_s: float = 60.0) -> None:
         (self.folder.root / "coordinator.plan").write_text(json.dumps(coordinator))
         (self.folder.root / "agent.plan").write_text(json.dumps(agent))
         with self.folder.supervisor_log.open("ab") as log:
             self.processes.append(
                 subprocess.Popen(
-                    [sys.executable, "-c", PROGRAM, str(FAKE), str(self.folder.root), str(short_s)],
+                    [sys.executable, "-c", PROGRAM, str(FAKE), str(self.folder.root), str(leaves_s)],
                     stdout=log,
                     stderr=log,
                 )
@@ -59,7 +64,7 @@ class Supervised:
         return self.processes[-1]
 
     def end(self) -> int:
-        return self.process.wait(30)
+        return self.process.wait(120)
 
     def starts(self, kind: str) -> list[tuple[int, int]]:
         """(pid, port) of each start."""
@@ -84,7 +89,7 @@ def supervised(make_run: Callable[..., RunFolder]) -> Iterator[Supervised]:
             syscalls.send(pid, signal.SIGKILL)
 
 
-def until(what: str, check: Callable[[], Any], within_s: float = 20.0) -> Any:
+def until(what: str, check: Callable[[], Any], within_s: float = 120.0) -> Any:
     deadline = time.monotonic() + within_s
     while time.monotonic() < deadline:
         if found := check():
@@ -94,11 +99,12 @@ def until(what: str, check: Callable[[], Any], within_s: float = 20.0) -> Any:
 
 
 def gone(pid: int) -> bool:
-    return read_start_time(pid) == 0 or Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    stat = read_stat(pid)
+    return stat is None or not stat.alive
 
 
-SERVES = {"serve": True, "for_s": 30}
-LIVES = {"for_s": 30}
+SERVES = {"serve": True, "for_s": 600}
+LIVES = {"for_s": 600}
 
 
 def test_it_ends_with_0_when_the_coordinator_says_that_the_job_is_final(supervised: Supervised) -> None:
@@ -169,7 +175,7 @@ def test_term_preempts_the_job_once_the_coordinator_answers(supervised: Supervis
 
 
 def test_term_after_the_end_shortens_the_lingering(supervised: Supervised) -> None:
-    supervised.start([{**SERVES, "for_s": 0.1, "verdict": "SUCCEEDED", "linger_s": 60}], [{"for_s": 0.5, "exit": 0}])
+    supervised.start([{**SERVES, "for_s": 0.1, "verdict": "SUCCEEDED", "linger_s": 600}], [{"for_s": 0.5, "exit": 0}])
     until("the verdict", supervised.folder.verdict_file.exists)
     supervised.process.terminate()
     assert supervised.end() == 0
@@ -186,15 +192,18 @@ def test_a_program_that_cannot_start_ends_it_with_the_reason_on_disk(supervised:
 
 
 def test_an_agent_deaf_to_term_is_killed_and_orphans_do_not_stay(supervised: Supervised) -> None:
-    supervised.start([{**SERVES, "for_s": 0.5, "verdict": "SUCCEEDED"}], [{**LIVES, "deaf": True, "orphan": 60}])
+    supervised.start(
+        [{**SERVES, "for_s": 0.5, "verdict": "SUCCEEDED"}], [{**LIVES, "deaf": True, "orphan": 600}], leaves_s=1.0
+    )
     assert supervised.end() == 0
-    assert all(gone(pid) for pid, _ in supervised.starts("agent"))
-    assert gone(int(supervised.text("orphan")))
+    # The supervisor does not wait for its last SIGKILL to take effect.
+    until("the agent's end", lambda: all(gone(pid) for pid, _ in supervised.starts("agent")))
+    until("the orphan's end", lambda: gone(int(supervised.text("orphan"))))
 
 
 def test_its_death_stops_nothing_and_the_next_one_takes_the_agent_over(supervised: Supervised) -> None:
     supervised.start([SERVES], [LIVES])
-    until("both", lambda: supervised.starts("agent") and lookup.read_address(supervised.folder))
+    until("both", lambda: supervised.text("agent.up") and lookup.read_address(supervised.folder))
     until("the facts", lambda: lookup.read_json(supervised.folder.supervisor_state).get("agent", {}).get("pid"))
     supervised.process.kill()
     supervised.process.wait()

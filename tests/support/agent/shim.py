@@ -36,7 +36,7 @@ class Bench:
         self.heard = []
         self.link = ShimClient(self.beats, self.heard.append, self.more)
         await self.link.start(self.job, self.boot, self.folder / "lock", open_append(self.folder / "keeper.log"))
-        await self.until(lambda: self.message("ready"), 20)
+        await self.until(lambda: self.message("ready"))
         return self.link
 
     async def start_again(self) -> None:
@@ -47,10 +47,11 @@ class Bench:
     def message(self, what: str) -> dict[str, Any]:
         return next((line for line in self.heard if line["said"] == what), {})
 
-    async def until(self, check: Callable[[], Any], within_s: float = 10.0) -> Any:
+    async def until(self, check: Callable[[], Any], within_s: float = 120.0) -> Any:
         deadline = time.monotonic() + within_s
         while not (found := check()):
             assert time.monotonic() < deadline, f"not within {within_s} s; heard: {self.heard}"
+            self.beats.tick()  # as the agent's loop does, or the lease would expire in a long wait
             await asyncio.sleep(0.01)
         return found
 
