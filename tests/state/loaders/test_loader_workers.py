@@ -172,7 +172,7 @@ def test_skipped_batches_are_not_loaded_again(persistent, risks):
     assert risks == []
 
 
-@pytest.mark.parametrize("stops", [pytest.param([5], marks=LONG), [5, 6, 10], pytest.param([3, 7], marks=LONG)])
+@pytest.mark.parametrize("stops", [[5], [5, 6, 10], [3, 7]])
 @pytest.mark.long
 def test_persistent_workers_keep_what_they_drew_for_batches_that_nobody_read(stops, risks, warnings):
     make = partial(loader_of, persistent_workers=True)
@@ -381,6 +381,18 @@ def test_too_many_generators_are_reported_and_the_batches_read_again(risks):
 
 
 @pytest.mark.disables_hooks
+def test_too_many_generators_are_reported_without_workers_too(risks):
+    def make():
+        datasets = ConcatDataset([Nested() for _ in range(50)])
+        return loader_of(datasets, sampler=range(BATCHES), shuffle=False, num_workers=0)
+
+    expected = undisturbed(make)
+    assert risks == []
+
+    assert interrupted(make, [BATCHES]) != expected
+    assert ("inexact-resume", True) in {(code, "more than 128" in what) for code, what in risks}
+
+
 def test_an_error_in_the_rank_leaves_the_batches_alone(monkeypatch, risks, warnings):
     expected = undisturbed(loader_of)
     monkeypatch.setattr(worker_pools.get_follower().guard, "disabled", False)  # to have it reset

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import torch
 
+from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
 from zrun.state.data import generators, worker_generators
 from zrun.watch.objects.global_states import current_states
@@ -72,25 +73,32 @@ def find_places(loader: Any) -> Places:
     return places
 
 
-def find_nested_places(loaders: list[Any], known: Places) -> Places:
+def find_nested_places(loaders: list[Any], known: Places) -> Places | None:
     """Return the generators that lie deeper in the loaders, such as those of a dataset's transforms.
 
     Their paths include the number of ranks. With another number, each rank keeps its own and does not get rank 0's.
+    Return None if there are too many to read with each batch.
     """
     holders: dict[str, Any] = {}
     for number, loader in enumerate(loaders):
         holders |= {f"{number}.dataset": loader.dataset, f"{number}.collate_fn": loader.collate_fn}
     held = worker_generators.find_held(holders)
     if len(held) > worker_generators.MAX_GENERATORS:
-        # Reading so many with each batch would slow the loader. None is recorded here, so after a resume their
-        # random numbers may differ.
-        return {}
+        return None
 
     seen = {id(vars(owner)[name]) for owner, name in known.values()}
     # A place needs an owner and an attribute, so one stand-in owns them all. Their states are set in place.
     owner = SimpleNamespace(**held)
     prefix = f"nested.{current_rank().world_size}"
     return {f"{prefix}.{name}": (owner, name) for name, generator in held.items() if id(generator) not in seen}
+
+
+def report_too_many_generators() -> None:
+    current_rank().report_risk(
+        Risk.INEXACT_RESUME,
+        f"the training data has more than {worker_generators.MAX_GENERATORS} generators, which are not restored",
+        "Use the global generators, or a few that the datasets share.",
+    )
 
 
 def _generator_state(generator: Any) -> Any:

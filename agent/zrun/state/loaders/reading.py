@@ -32,6 +32,7 @@ from zrun.state.loaders.own_generators import (
     find_nested_places,
     find_places,
     own_states,
+    report_too_many_generators,
     set_own_states,
 )
 from zrun.state.loaders.progress import RereadProgress, rereading
@@ -89,7 +90,9 @@ class EpochReader:
         """The digests of a stream's first batches, by which a resume notices that it has another order now."""
 
         direct_places = find_places(loader)
-        self._places = direct_places | find_nested_places(loaders, direct_places)
+        nested_places = find_nested_places(loaders, direct_places)
+        self._has_too_many_generators = nested_places is None
+        self._places = direct_places | (nested_places or {})
         """The object and the attribute that hold each of the loader's own generators."""
         self._places_of_read = direct_places if self._has_workers else self._places
         """The generators that a read can change. Workers use their own copies of the nested ones."""
@@ -220,6 +223,8 @@ class EpochReader:
         self.cursor.load_state_dict(saved.get("streams"))
         self._restore_workers(saved, epoch)
         self._restore_other_loaders(saved)
+        if self._has_too_many_generators and not self._has_workers:  # workers report this themselves
+            report_too_many_generators()
 
         # Samplers and datasets are saved for two moments: "start" is the start of the epoch, and "now" is the save.
         if saved["start"] is None:  # between two epochs
