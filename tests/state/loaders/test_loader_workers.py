@@ -302,7 +302,7 @@ def test_an_error_of_worker_init_fn_is_not_hidden_by_the_restore():
     worker_pools.stop_workers(loader)
 
 
-@pytest.mark.parametrize("stop", [7, pytest.param(BATCHES, marks=LONG)])
+@pytest.mark.parametrize("stop", [7, BATCHES])
 @pytest.mark.parametrize("persistent", [False, True])
 @pytest.mark.long
 def test_another_number_of_workers_is_reported_if_they_draw(stop, persistent, risks):
