@@ -44,6 +44,7 @@ from zrun.capture.script.passes import Passes
 from zrun.capture.script.tracer import Feeders
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.restoring.restorer import GraphRestorer
+from zrun.core.batches.batch_id import BatchId
 from zrun.formats.step_records import Part
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.state.components import rng
@@ -347,6 +348,9 @@ class Reentry:
         loaded.release()
         self._forget()
         host.on_resumed(frame, feeders, is_exact=is_exact)
+        # The header has read this iteration's batch before the save, so no read of this attempt names it.
+        if loaded.facts.batch is not None and Part.SAMPLES not in differences:
+            host.rank.show_batch(BatchId.parse(loaded.facts.batch))
         # The calls above may have drawn random numbers, so the random generators are restored last.
         rng.apply(loaded.rng_states)
 

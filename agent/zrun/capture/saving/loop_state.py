@@ -39,6 +39,7 @@ from zrun.capture.variables.graph import CONTENT, is_node
 from zrun.capture.variables.history import History
 from zrun.capture.variables.libraries import LibraryGlobals
 from zrun.capture.variables.survey import GraphSurvey
+from zrun.watch.rank.context import current_rank
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,8 @@ class Facts:
     """A digest of each of the script's files."""
     read_checkpoint: bool
     """The set-up has loaded one of the script's own checkpoints."""
+    batch: str | None = None
+    """The id of the batch that the script has received last. The states of 0.6.0 and earlier have none."""
 
 
 def scope_of_loaders(header_passes: Sequence[LoopPass]) -> list[Scope]:
@@ -183,6 +186,7 @@ class LoopState:
         self._libraries.check(survey.values)  # the globals of libraries are not saved, so they must not change
 
         under_way = _number_passes(header_passes, survey)
+        heartbeat = current_rank().heartbeat
         facts = Facts(
             marks=self.iteration_marks,
             counters=feeders.generator_positions(),
@@ -193,6 +197,7 @@ class LoopState:
             logs=self._logs.record_and_measure(),
             sources=digest_sources(self.history),
             read_checkpoint=self.read_checkpoint,
+            batch=heartbeat.batch() if heartbeat is not None else None,
         )
         loaders = {str(index): loader for index, loader in survey.loaders.items()}
         return {
