@@ -53,6 +53,10 @@ EXACT = {
     "an iterator of which each epoch takes a part": script(
         set_up="batches = iter(DataLoader(data, 1, shuffle=True))", header="_, x in zip(range(10), batches)"
     ),
+    "more generators in a dataset than a loader's state holds": script(
+        set_up="data.generators = [random.Random(seed) for seed in range(140)]",
+        before="x = x + data.generators[-1].random()",
+    ),
     "constant sets of objects": script(set_up=RULES, after="assert first in rules", result="len(rules)"),
     "a header whose calls are only named like those of itertools": script(
         set_up="""

@@ -44,6 +44,9 @@ class PassReader(EpochReader):
         super().__init__(guard, loader, _NoOtherLoaders())
         self.difference = ""
 
+    def _report_too_many_generators(self) -> None:
+        """Report nothing: a captured loop saves the datasets' generators with its variables, however many they are."""
+
     def _report_difference(self) -> None:
         self.difference = "gives other batches than before"
 

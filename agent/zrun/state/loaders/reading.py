@@ -224,7 +224,7 @@ class EpochReader:
         self._restore_workers(saved, epoch)
         self._restore_other_loaders(saved)
         if self._has_too_many_generators and not self._has_workers:  # workers report this themselves
-            report_too_many_generators()
+            self._report_too_many_generators()
 
         # Samplers and datasets are saved for two moments: "start" is the start of the epoch, and "now" is the save.
         if saved["start"] is None:  # between two epochs
@@ -369,7 +369,7 @@ class EpochReader:
         for workers in self._workers:
             workers.end_plan()
 
-    # Checking the resume. A subclass may override the two reports.
+    # Checking the resume. A subclass may override the reports.
 
     def _check_replay(self, saved: SavedEpoch, *, has_given_up: bool) -> None:
         """Report whether the replay has arrived at the batch that was last trained on."""
@@ -385,6 +385,9 @@ class EpochReader:
         elif self.cursor.outcome.quality == Quality.EXACT and saved["digest"] is not None:
             # Report that the resumed data was checked, and is as recorded.
             Agreed.DATA.report(current_rank())
+
+    def _report_too_many_generators(self) -> None:
+        report_too_many_generators()
 
     def _report_other_order(self) -> None:
         OTHER_ORDER.report(current_rank())
