@@ -170,6 +170,19 @@ def test_an_epoch_function_in_another_module(make_loop, ranks, wrap, workers):
     assert make_loop(epochs(wrap, workers), MODULES, ranks=ranks).kill_and_resume() is None
 
 
+@pytest.mark.parametrize(
+    ("ranks", "wrap", "workers"),
+    [pytest.param(1, "pass", 2, id="workers"), pytest.param(2, FULLY_SHARD, 0, id="fsdp2", marks=pytest.mark.long)],
+)
+def test_the_first_step_after_a_resume_has_its_earlier_batch_id(make_loop, ranks, wrap, workers):
+    job = make_loop(epochs(wrap, workers), MODULES, ranks=ranks)
+    earlier_id = job.attempt(kill_at=SAVED + 1).heartbeat().read().batch
+    assert earlier_id is not None
+
+    resumed = job.attempt(kill_at=SAVED + 1)
+    assert (resumed.resumed_at, resumed.heartbeat().read().batch) == (SAVED, earlier_id), resumed.story()
+
+
 @pytest.mark.long
 def test_other_random_numbers_on_one_rank_explain_the_weights_of_all(make_loop):
     draws = "torch.rand(1 + (os.environ['RANK'] == '1' and 'KILL_AT' in os.environ)); loss = "
