@@ -10,6 +10,16 @@ from itertools import dropwhile
 from tests.support.e2e.standbys import wait_for_standbys
 from tests.transparency.checks import without_own_lines
 
+INTERRUPTED_BAR = re.compile(
+    rb"""
+    \r (?P<label>[^\r\n]*?) [ ]* \d+%\| [^\r\n]* \r\n  # a state of a progress bar, and a line break
+    (?= (\x1b\[[\d;]+m)* zrun:[ ] )                    # before a line of zrun,
+    (?= .* \r (?P=label) [ ]* \d+%\| )                 # after which the same bar goes on
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+"""zrun's lines begin on a line of their own, which leaves a bar's current state on the screen."""
+
 
 def to_the_end(side, line):
     side.start(line)
@@ -111,7 +121,8 @@ def on_terminal(side, line):
 def on_terminal_with_progress_bars(side, line):
     """Keep what the terminal shows in the end, from the first loss on and without the times."""
     on_terminal(side, line)
-    lines = [line.rstrip("\r").rpartition("\r")[2] for line in without_own_lines(side.screen).decode().split("\n")]
+    screen = without_own_lines(INTERRUPTED_BAR.sub(b"", side.screen))
+    lines = [line.rstrip("\r").rpartition("\r")[2] for line in screen.decode().split("\n")]
     lines = [re.sub(r"█+\| (\d+/\d+) \[.*|'train_runtime.*second': \S+", r"\1", line).strip() for line in lines]
     side.screen = "\n".join(dropwhile(lambda line: "'loss'" not in line, lines)).encode()  # after any download
 
