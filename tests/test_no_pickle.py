@@ -1,6 +1,7 @@
 """Coordinator, agent and command line unpickle nothing: what they are made of is imported and looked through."""
 
 import ast
+import functools
 import json
 import subprocess
 import sys
@@ -46,6 +47,7 @@ def closure() -> dict[str, Path]:
     return found
 
 
+@functools.cache
 def _imports(path: Path) -> set[str]:
     found: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text())):

@@ -49,7 +49,10 @@ def saved_steps(allocation):
     return [checkpoint.step for checkpoint in checkpoints]
 
 
-@pytest.mark.parametrize(("views", "ranks"), [(ALL, {0: {0}, 1: {1}, 2: {2}}), (FIRST_LOST, {1: {0, 1}, 2: {2}})])
+@pytest.mark.parametrize(
+    ("views", "ranks"),
+    [pytest.param(ALL, {0: {0}, 1: {1}, 2: {2}}, marks=pytest.mark.long), (FIRST_LOST, {1: {0, 1}, 2: {2}})],
+)
 def test_each_node_writes_its_own_part_and_its_lost_neighbours(allocation, views, ranks):
     writes = allocation.write(views)
     assert {node: write.ranks for node, write in writes.items()} == ranks

@@ -82,7 +82,9 @@ def check_types(python: Path, folder: Path) -> None:
     mistakes = ["worker.Session().stepz()", *(f"worker.{name}.stepz" for name in classes)]
     (folder / "mistakes.py").write_text("\n".join(["import zrun.worker as worker", *mistakes]))
 
-    mypy = [sys.executable, "-m", "mypy", "--python-executable", python, "--cache-dir", os.devnull]
+    # Checking torch takes most of the time. The source's check has other options, so the two cannot share a cache.
+    cache = ROOT / os.environ.get("MYPY_CACHE_DIR", ".mypy_cache") / "wheel"
+    mypy = [sys.executable, "-m", "mypy", "--python-executable", python, "--cache-dir", cache]
     done = subprocess.run([*mypy, "train.py", "mistakes.py"], cwd=folder, capture_output=True, text=True, check=False)
     errors = [line for line in done.stdout.splitlines() if ": error: " in line]
     assert len(errors) == len(mistakes), done.stdout + done.stderr

@@ -182,10 +182,13 @@ LOADERS = {
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[pytest.mark.extended] * name.startswith(("stateful", "fabric"))) for name in LOADERS],
-)
+def marks_of(name):
+    if name in ("persistent", "stateful-distributed", "fabric"):
+        return [pytest.mark.long]
+    return [pytest.mark.extended] if name.startswith("stateful") else []
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=marks_of(name)) for name in LOADERS])
 def test_resumed_loop_matches_the_loop_without_zrun(tmp_path, name):
     expected, reads = train(LOADERS[name], session=False), len(READ)
     READ.clear()
