@@ -40,7 +40,7 @@ RESUMES = {
 """What the attempt that finishes must say. A plain loop is verified only by the earlier release's step records."""
 DECIDED = {
     "attempts": ("number", "outcome", "resumed_step", "resume_verified", "lost_work"),
-    "incidents": ("id", "class", "code", "rank", "step", "phase", "after_step", "inside", "fatal"),
+    "incidents": ("id", "class", "code", "rank", "step", "phase", "after_step", "inside", "fatal", "samples"),
     "bad_losses": ("step", "rank", "checkpoint", "lasting", "script_save"),
     "resume_point": ("source", "step", "tier", "path", "missing", "zrun_saves"),
 }

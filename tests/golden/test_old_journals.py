@@ -4,6 +4,7 @@ import json
 import lzma
 import shutil
 from contextlib import closing
+from dataclasses import fields
 from pathlib import Path
 
 import msgspec
@@ -14,7 +15,8 @@ from tests.support.coordinator.world import world  # noqa: F401 - a fixture
 from tests.support.golden.releases import GOLDEN, each_release, without_new_fields
 
 from zrun.coordinator.journal.log import Journal, JournalError, Listener
-from zrun.decisions.events import Command, CoordinatorStarted
+from zrun.core.diagnosis.failure import Failure
+from zrun.decisions.events import Command, CoordinatorStarted, RankEnded
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.policy import CURRENT_POLICY, Policy
 from zrun.decisions.views.status import job_view
@@ -51,6 +53,11 @@ def test_replay_repeats_every_decision(release, tmp_path):
             assert histories.decide(machine, entry) == decision, f"see decisions/policy.py: {entry}"
             tags.add(entry.event.__struct_config__.tag)
     assert tags == {sample["value"]["e"] for sample in samples_of(release) if sample["codec"] == "event"}
+
+    # An event holds its failures as plain dicts, so formats.jsonl lacks their keys. An unknown one would be ignored.
+    events = [entry.event for history in entries.values() for entry in history if isinstance(entry.event, RankEnded)]
+    failures = [failure for event in events for failure in event.failures if "kind" in failure]  # not the sample
+    assert set().union(*failures) <= {field.name for field in fields(Failure)}
 
 
 def test_the_notice_of_a_slow_save_still_ends_the_ranks(tmp_path):

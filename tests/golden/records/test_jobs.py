@@ -6,6 +6,7 @@ from unittest.mock import MagicMock
 from tests.golden import histories
 from tests.golden.records.conftest import each_release
 
+from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.launch_messages import LaunchMessages
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.job.machine import JobMachine
@@ -30,6 +31,14 @@ def test_a_skipped_step_is_known_with_its_data(run):
     skipped = replay_verdict(run)["skipped_data"]
     assert skipped.keys() == json.loads(run.verdict_file.read_text())["skipped_data"].keys()
     assert list(skipped.values()) == ["step 11, in which rank 0 raised on batch 11 of the stream"]
+
+
+@each_release("failed-stream")
+def test_the_time_of_the_saves_stays_with_its_attempts(run):
+    stored = json.loads((run.root / "series.json").read_text())
+    assert stored["saving_s"] > 0
+    expected = stored.get("saving_by_attempt", {"0": stored["saving_s"]})  # 0.6.0 has only the total
+    assert Series(run, None).to_dict()["saving_by_attempt"] == expected
 
 
 @each_release("records-resized")

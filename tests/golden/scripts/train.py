@@ -14,6 +14,7 @@ from torch import nn
 from zrun.worker import Loader, Session
 
 STEPS = 20
+PREEMPTED_AT = 9 if "stream" in sys.argv else 4  # a resume compares a stream's first eight batches
 
 
 class Model(nn.Module):
@@ -24,7 +25,7 @@ class Model(nn.Module):
 
     def forward(self, inputs, labels):
         if os.environ.get("PREEMPT"):
-            if next(self.calls) == 4:
+            if next(self.calls) == PREEMPTED_AT:
                 os.kill(os.getpid(), signal.SIGTERM)
             time.sleep(0.5)  # the job must still be running when the stop request arrives
         return {"loss": nn.functional.mse_loss(self.layers(inputs), labels)}
