@@ -9,7 +9,7 @@ from tests.golden.scripts.unedited import PREEMPTED_AT
 from tests.support.golden.releases import ROUNDING
 
 HERE = Path(__file__).parent
-IN_CI = {"0.4.0": {"loop", "stages"}}
+IN_CI = {"0.4.0": {"loop"}}
 pytestmark = [pytest.mark.system("root", "unshare"), pytest.mark.cold, pytest.mark.extended]
 
 
