@@ -26,7 +26,9 @@ class Policy(IntEnum):
     V2 = 2
     """zrun 0.2.0."""
     V3 = 3
+    """zrun 0.3.0.dev0 at commit 0eb8d70c."""
     V4 = 4
+    """zrun 0.3.0.dev0 at commit bb1ae0d6."""
     V5 = 5
     """zrun 0.4.0."""
     V6 = 6
