@@ -53,7 +53,8 @@ def ctrl_c_in(name):
         (side.root / f"hold-{name}").touch()
         side.start_on_terminal(line)
         side.wait_for(f"../waiting-{name}")
-        os.write(side.terminal, b"\x03")
+        # The member's line reaches the terminal through zrun, and the echo of an earlier Ctrl-C would overtake it.
+        side.type(b"\x03", after=f"training {name}\r\n".encode())
         side.read_screen()
         side.finish()
 
