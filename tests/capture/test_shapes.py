@@ -156,7 +156,7 @@ MODULES = {"engine.py": ENGINE, "meters.py": METERS}
     ("ranks", "wrap", "workers"),
     [
         pytest.param(1, "pass", 2, id="workers", marks=pytest.mark.long),
-        pytest.param(2, FULLY_SHARD, 0, id="fsdp2"),
+        pytest.param(2, FULLY_SHARD, 0, id="fsdp2", marks=pytest.mark.long),
         pytest.param(
             3,
             "model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1e-4)",
