@@ -36,6 +36,7 @@ class Policy(IntEnum):
     V7 = 7
     """zrun 0.6.0."""
     V8 = 8
+    """zrun 0.7.0."""
 
 
 CURRENT_POLICY: Final = max(Policy)
