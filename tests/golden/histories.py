@@ -6,6 +6,8 @@ from unittest.mock import patch
 
 import pytest
 from tests.decisions.playbook import After, fails, goes_on, raised, running
+from tests.errors.cells import real_cells
+from tests.errors.simulated import SimulatedJob
 from tests.golden.formats import as_json, samples
 from tests.simulation.stories import play
 
@@ -32,6 +34,8 @@ def record(path):
         assert pytest.main(["-q", "--assert=plain", "-p", "no:cacheprovider", "tests/decisions", "-k", selection]) == 0
         for seed in range(SIMULATIONS):
             play(seed)
+        for cell in real_cells():
+            SimulatedJob(cell, has_snapshots=False, has_long_setup=True).run()
         running().given(*(event for event in samples(Event) if not isinstance(event, Command)))
         for text in _DEVICE_ERRORS:
             job, failure = running(), raised(1, "RuntimeError", message=f"CUDA error: {text}", batch="e0-s000061-0")
