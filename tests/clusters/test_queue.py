@@ -35,7 +35,7 @@ def test_submit_edit_submit_runs_both_experiments(login):
     assert states(login) == ["SUCCEEDED", "SUCCEEDED"]
 
 
-@pytest.mark.parametrize("way", ["launched", "rendered", "script of 0.6.0"])
+@pytest.mark.parametrize("way", ["launched", "rendered", "script of 0.6.0", "script of 0.7.0"])
 def test_each_allocation_runs_the_submitted_job_with_its_own_variables(login, way):
     login.write_job("train.py first $RATE ${SLURM_RESTART_COUNT:-0}")
     settings = login.folder / ".env"
@@ -45,7 +45,8 @@ def test_each_allocation_runs_the_submitted_job_with_its_own_variables(login, wa
     elif way == "rendered":
         job = login.sbatch(login.zrun("render --to slurm job.yaml --env-file .env"))
     else:
-        script = (Path(__file__).parents[1] / "golden/slurm-1/job-0.6.0.sbatch").read_text()
+        release = way.removeprefix("script of ")
+        script = (Path(__file__).parents[1] / f"golden/slurm-1/job-{release}.sbatch").read_text()
         job = login.sbatch(script.replace("/project", str(login.folder)).replace("/bin/zrun", shlex.join(ZRUN)))
     login.admit()
 
