@@ -64,17 +64,24 @@ class LastLoss(msgspec.Struct, frozen=True):
     step: int
     name: str
     value: float
+    rank: int = 0
+    """Agents up to 0.6.0 do not send it."""
 
     def replaces(self, other: "LastLoss | None") -> bool:
         """Whether to show this loss instead of `other`, from the same attempt.
 
         The name decides first: `loss` beats `val_loss`. Then the later step wins, and within a step a non-finite value.
+        Otherwise the lowest rank wins, so that equal runs show equal losses whichever report arrives first.
         """
         if other is None:
             return True
         if self.name != other.name:
             return loss_priority(self.name) > loss_priority(other.name)
-        return self.step > other.step or (self.step == other.step and not math.isfinite(self.value))
+        if self.step != other.step:
+            return self.step > other.step
+        if not math.isfinite(self.value):
+            return True
+        return math.isfinite(other.value) and self.rank < other.rank
 
 
 class ChartData(msgspec.Struct, frozen=True):

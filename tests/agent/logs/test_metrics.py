@@ -73,7 +73,7 @@ def test_charts_go_on_while_the_storage_stalls_and_nothing_is_lost(paths):
         {"loss": Summary(2, 2.0, 1.0, 3.0)},
         {"loss": Summary(1, 1.0, 1.0, 1.0, 1)},
     ]
-    assert str(data.loss) == str(LastLoss(2, "loss", float("nan")))
+    assert str(data.loss) == str(LastLoss(2, "loss", float("nan"), rank=1))
     storage.finish()
     log.drain()
     storage.finish()
@@ -102,3 +102,13 @@ def test_a_full_file_takes_only_the_lowest_rank(paths):
         log.drain()
     assert stored(paths) == [(1, 0, 1), (1, 1, 1), (1, 0, 2), (1, 0, 3)]
     assert warnings == ["a.jsonl has reached its share of logs.max_size, so only rank 0 is recorded"]
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize(("losses", "expected"), [((0.5, 0.25), "0.5"), ((0.5, "nan"), "nan")])
+def test_the_shown_loss_does_not_depend_on_which_rank_reports_first(paths, order, losses, expected):
+    log = open_log(paths)
+    for rank in order:
+        report(paths, rank, 1, loss=losses[rank])
+        log.poll()
+    assert str(log.take_chart_data().loss.value) == expected

@@ -190,7 +190,7 @@ class MetricLog:
                 continue
             name = full_name[:MAX_NAME_LENGTH]
             # Several names may look like a loss, and `replaces` picks the main one.
-            loss = LastLoss(record.step, name, number) if loss_priority(name) else None
+            loss = LastLoss(record.step, name, number, record.rank) if loss_priority(name) else None
             if loss is not None and loss.replaces(self._main_loss):
                 self._main_loss = loss
             is_main_loss = loss is not None and self._main_loss is loss
