@@ -198,7 +198,9 @@ def test_the_advice_to_resume_comes_with_a_warning_if_nothing_was_saved(what, sa
     play = running().given(protected(), *saves, verified(1, 27), asks(what))
     play.given(heard("a", "idle", 1, step=27))
     text = "\n".join(format_verdict(decode_status(verdict_view(play.done())), "/runs/one"))
-    assert ("the job would start over from step 1, because zrun has seen no checkpoint" in text) is not bool(saves)
+    assert ("the job would start over from step 1, unless the script loads an older checkpoint" in text) is not bool(
+        saves
+    )
 
 
 def test_a_refusal_voids_the_checkpoints_of_earlier_attempts():
@@ -244,7 +246,7 @@ def test_a_restart_before_any_training_has_lost_nothing():
 @pytest.mark.parametrize(
     ("events", "expected"),
     [
-        ([], "run the same command; the job will start over from step 1, because zrun has seen no checkpoint"),
+        ([], "run the same command; the job will start over from step 1, unless the script loads an older checkpoint"),
         ([saved(20, resumable=False)], "; the job will start over from step 1, unless the script loads /out/20.pt"),
         ([saved(20)], "run the same command to resume"),
     ],

@@ -22,7 +22,7 @@ from zrun.decisions.views.schema import FallbackStatus, ResumePointStatus
 
 _OBSTACLES: Final = {
     Obstacle.NOT_SAVED_YET: "because zrun has not saved this training yet",
-    Obstacle.NO_CHECKPOINT: "because zrun has seen no checkpoint",
+    Obstacle.NO_CHECKPOINT: "unless the script loads an older checkpoint: zrun has seen no save in this job",
     Obstacle.NO_OPTIMIZER: "as far as zrun knows: it sees no torch optimizer, so it counts no steps and saves nothing",
     Obstacle.EXPORT: "unless the script can resume from {path}, which holds no optimizer state",
     Obstacle.NO_KNOWN_WAY: "unless the script loads {path} by itself",
