@@ -200,6 +200,8 @@ def test_missing_fields_are_named(tmp_path: Path) -> None:
         (GOOD + "env:\n\tA: 1\n", "4:1", "a tab is not allowed before or between fields"),
         (GOOD + "seed:\t1\n", "3:6", "a tab is not allowed before or between fields"),
         (GOOD + "env: {A: 'x\n", "", "not YAML"),
+        (GOOD + "nodes:2\n", "3:1", "a line without ': '"),
+        (GOOD + "nodes 2\n\n# comment\nseed: 1\n", "3:1", "a line without ': '"),
         (GOOD + "a: b: c\n", "3:5", "a second ': ' on one line, or a line indented too far"),
         (GOOD + "seed: !!int '3'\n", "3:7", "an explicit tag (!...)"),
         (GOOD + "env: !!python/object:os.system {A: 1}\n", "3:6", "an explicit tag (!...)"),

@@ -104,3 +104,9 @@ def test_nodes_are_a_number_or_a_range() -> None:
     for text in ("0", "a:b", "1:", "-1", "1.5"):
         with pytest.raises(Wrong):
             units.nodes(text)
+
+
+def test_an_interval_with_an_unknown_unit_is_offered_steps():
+    with pytest.raises(Wrong, match="stepz") as caught:
+        units.checkpoint_interval("50 stepz")
+    assert caught.value.suggestion == "steps, ms, s, m, h, d or w"

@@ -19,6 +19,7 @@ LONGEST_S: Final = 3650 * 86400.0
 LARGEST: Final = 2**63 - 1
 
 _SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
+_TIME_UNITS: Final = "ms, s, m, h, d or w"
 _BYTES: Final = {
     "B": 1,
     "kB": 10**3,
@@ -127,7 +128,7 @@ def _duration_error(text: str) -> Wrong:
             f"{quoted(text)} could be minutes and seconds or hours and minutes", "write for example 90s or 1h30m"
         )
     if match := _PART.fullmatch(text):
-        return Wrong(f"unknown unit {quoted(match[2])}", "ms, s, m, h, d or w")
+        return Wrong(f"unknown unit {quoted(match[2])}", _TIME_UNITS)
     return Wrong(f"{quoted(text)} is not a duration", _comma_hint(text))
 
 
@@ -186,6 +187,9 @@ def parse_steps_or_duration(text: str) -> tuple[int | None, float | None]:
     """`500` or `500 steps` -> (500, None); `10m` -> (None, 600.0)."""
     if _STEP_UNIT.search(text) or "epoch" in text.lower() or re.fullmatch(r"[+0-9][0-9_,.'\seE+]*[kK]?", text):
         return steps(text), None
+    if (match := _PART.fullmatch(text)) and match[2].lower() not in _SECONDS_BY_NAME:
+        raise Wrong(f"unknown unit {quoted(match[2])}", f"steps, {_TIME_UNITS}")
+
     value = duration_s(text)
     if value <= 0:
         raise Wrong(f"{quoted(text)}: the interval must be greater than zero", "for example 10m")

@@ -75,6 +75,11 @@ def _explain_error(source: Source, error: MarkedYAMLError) -> Problem:
     if "mapping values are not allowed" in message:
         hint = "put the value in quotes if the colon belongs to it, or check the indentation"
         return Problem(span, "a second ': ' on one line, or a line indented too far", "key: value", hint)
+    if "could not find expected ':'" in message and error.context_mark is not None:
+        # The parser notices this only on a later line. Its context is where the field begins.
+        start = error.context_mark.index
+        hint = "put a colon and a space after the field's name, or indent the line if it continues a value"
+        return Problem(Span(source, start, start + 1), "not YAML: a line without ': '", "key: value", hint)
     if "undefined alias" in message:
         return Problem(span, message, "an anchor (&name) above its use")
     context = f" {error.context}" if error.context else ""
