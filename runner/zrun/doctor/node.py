@@ -119,7 +119,7 @@ def _shm(fact: Facts, _: Facts) -> _Judgements:
 def _limits(fact: Facts, all_facts: Facts) -> _Judgements:
     soft, hard = fact["open_files"]
     if soft not in _UNLIMITED and soft < MIN_FILES:
-        hint = f"`ulimit -n {MIN_FILES if hard in _UNLIMITED else min(hard, 1 << 16)}` before the agent starts"
+        hint = f"`ulimit -n {MIN_FILES if hard in _UNLIMITED else min(hard, 1 << 16)}` before you start zrun"
         if hard not in _UNLIMITED and hard < MIN_FILES:
             hint = "raise `nofile` in /etc/security/limits.conf, or LimitNOFILE= of the agent's unit"
         yield Severity.WARNING, f"only {soft} open files per process: data loaders and sockets need more", hint

@@ -136,10 +136,11 @@ def doctor(
     if as_json:
         console.put_json(_to_json(checks, facts, disabled_hooks))
     else:
-        _show(checks)
-        console.put("\nhooks in the ranks (details: --hooks; turn one off: --set disable_hooks=NAME)")
+        console.put("hooks in the ranks (details: --hooks; turn one off: --set disable_hooks=NAME)")
         for line in hooks.summary(disabled_hooks):
             console.put(textwrap.fill(line, 100, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False))
+        console.put("")
+        _show(checks)  # last, or the list would push a warning off the screen
     return Exit.DONE if _is_healthy(checks) else Exit.OWN_FAILURE
 
 
