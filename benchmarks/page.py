@@ -87,7 +87,7 @@ async def look_at_many(browser: Browser, cluster: Cluster, job: str, seconds: fl
     context = await logged_in(browser, cluster)
     page = await context.new_page()
     await page.goto(f"{cluster.address}/#/{job}")
-    await page.wait_for_selector("canvas.grid")
+    await page.wait_for_selector("section.ranks")
     for view in ("State", "Waiting", "Table"):
         await page.get_by_role("button", name=view, exact=True).click()
         await asyncio.sleep(8.0)  # its code is compiled by then
