@@ -52,8 +52,9 @@ class Step:
             )
 
     def train(self, *options):
+        """Wait for a line without a prefix. One with a prefix may be the last output of a task that was killed."""
         self.start(*options)
-        self.slurm.until("steps", lambda: "step 3 " in self.log.read_text() or self.srun.poll() is not None, WITHIN_S)
+        self.slurm.until("steps", lambda: "\nstep 3 " in self.log.read_text() or self.srun.poll() is not None, WITHIN_S)
         assert self.srun.poll() is None, self.log.read_text()
 
     def kill_task(self, number, *, alone=False):
@@ -72,9 +73,21 @@ class Step:
         return json.loads(path.read_text())
 
 
+@pytest.fixture
+def unconfined_slurm(tmp_path_factory):
+    """Without cgroups, so that a task can die alone."""
+    cluster = Slurm(tmp_path_factory.mktemp("slurm"), is_confined=False)
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.stop()
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_a_dead_task_ends_the_step_and_the_same_command_continues_the_run(slurm, tmp_path):
+def test_a_dead_task_ends_the_step_and_the_same_command_continues_the_run(unconfined_slurm, tmp_path):
+    slurm = unconfined_slurm
     step = Step(slurm, tmp_path)
     for number, alone in ((1, False), (0, True)):
         step.train()
