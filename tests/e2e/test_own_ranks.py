@@ -141,7 +141,7 @@ def test_a_command_in_the_background_excuses_no_kill(folder):
     folder.until("the monitor", (folder.folder / "monitoring").exists)
     os.kill(held_pid(folder), signal.SIGKILL)
     assert folder.finish() != 0
-    assert "rank 0: killed by SIGKILL" in folder.output()
+    assert "FAILED: rank 0 was killed by SIGKILL" in folder.output()
 
 
 def test_the_dashboard_has_a_row_for_each_rank(folder, browser):  # noqa: F811
