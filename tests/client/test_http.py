@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from zrun.client import http
-from zrun.client.transport import NotSentError, Response
+from zrun.client.transport import NotSentError, Response, TransportError
 from zrun.core.errors import UnreachableError, ZrunError
 
 A, B, C = (f"http://127.0.0.1:{port}" for port in (1, 2, 3))
@@ -65,8 +65,16 @@ def test_an_unreachable_leader_is_reported(reply):
         post(A)
 
 
-def test_a_request_that_may_have_been_processed_is_not_repeated(reply):
-    ports = reply(REFUSED, TimeoutError("slow"))
+def test_a_read_is_repeated_elsewhere_if_its_coordinator_dies_before_it_answers(reply):
+    ports = reply(TransportError("reset"), None)
+    with http.Client(f"{A},{B}", "") as client:
+        assert client.call("GET", "/") == "ok"
+    assert ports == [1, 2]
+
+
+@pytest.mark.parametrize("error", [TimeoutError("slow"), TransportError("reset")])
+def test_a_command_that_may_have_been_processed_is_not_repeated(reply, error):
+    ports = reply(REFUSED, error)
     with pytest.raises(UnreachableError):
         post(f"{A},{B}")
     assert ports == [1, 2]

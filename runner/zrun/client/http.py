@@ -23,7 +23,7 @@ TAKEOVER_S: Final = 8.0
 """How long to wait for a follower coordinator to take over."""
 RETRY_DELAY_S: Final = 0.2
 
-_Outcome = Response | NotSentError
+_Outcome = Response | TransportError
 
 
 class Client:
@@ -80,7 +80,7 @@ class Client:
         all_headers |= headers or {}
 
         try:
-            answer = self._send_with_failover(lambda: self._http.request(method, target, all_headers, content))
+            answer = self._send_with_failover(method, lambda: self._http.request(method, target, all_headers, content))
         except TimeoutError as error:
             raise UnreachableError(f"the request to the coordinator at {self.address} timed out") from error
         except TransportError as error:
@@ -90,14 +90,14 @@ class Client:
             return json.loads(answer.text) if "json" in answer.headers.get("content-type", "") else answer.text
         raise self._to_exception(answer)
 
-    def _send_with_failover(self, request: Callable[[], Response]) -> Response:
+    def _send_with_failover(self, method: str, request: Callable[[], Response]) -> Response:
         """Send a request, failing over to the next address or to the leader that a follower names.
 
-        Only requests that cannot have been processed are repeated. With several addresses, retries last for TAKEOVER_S.
-        The first referral to a leader is always followed.
+        A request is repeated only if it changes nothing, or cannot have been processed. With several addresses, retries
+        last for TAKEOVER_S. The first referral to a leader is always followed.
         """
         deadline = time.monotonic() + (TAKEOVER_S if "," in self._addresses else 0.0)
-        outcomes = [_try(request)]
+        outcomes = [_try(method, request)]
 
         def should_retry(outcome: _Outcome) -> bool:
             in_time = time.monotonic() < deadline
@@ -110,7 +110,7 @@ class Client:
             self._locator.failed(_leader_in(outcomes[-1]))  # without a leader, the next address
             self._http.close()
             self._connect()
-            outcomes.append(_try(request))
+            outcomes.append(_try(method, request))
             return outcomes[-1]
 
         if should_retry(outcomes[0]):
@@ -176,12 +176,14 @@ class Client:
         return response
 
 
-def _try(request: Callable[[], Response]) -> _Outcome:
-    """Return the response, or the error if the request has not reached a coordinator."""
+def _try(method: str, request: Callable[[], Response]) -> _Outcome:
+    """Return the response, or the error if the request is safe to repeat."""
     try:
         return request()
-    except NotSentError as error:
-        return error
+    except TransportError as error:
+        if method == "GET" or isinstance(error, NotSentError):
+            return error
+        raise
 
 
 def _leader_in(outcome: _Outcome) -> str:

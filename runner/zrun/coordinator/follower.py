@@ -22,6 +22,8 @@ from zrun.coordinator.server.rate_limit import AuthRateLimiter
 from zrun.core.auth.leader import LEADER_HEADER
 
 POLL_S: Final = 0.5
+DRAIN_S: Final = 1.0
+"""How long a client that has connected, but has sent no request yet, may delay a takeover."""
 
 
 async def follow_leader(store: PostgresStore, listener: Listener, log: FilteringBoundLogger) -> bool:
@@ -50,6 +52,8 @@ async def follow_leader(store: PostgresStore, listener: Listener, log: Filtering
     try:
         return await _wait_for_the_lead(store, listener, log, signalled)
     finally:
+        # A client cannot repeat a command that got no answer, since it might have been carried out.
+        await server.drain(DRAIN_S)
         server.should_exit = True
         await serving
 
@@ -85,6 +89,9 @@ def _create_referral_app(leader: Callable[[], str]) -> ASGIApp:
     async def refer(scope: Scope, receive: Receive, send: Send) -> None:
         address = leader()
         headers = {LEADER_HEADER: address} if address else {}
+        if scope["type"] == "http":
+            headers["connection"] = "close"  # an idle connection would delay a takeover
+
         if scope["path"] == "/healthz":
             answer = JSONResponse({"status": "standby"}, 200, headers)
         else:

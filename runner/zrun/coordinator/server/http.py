@@ -13,6 +13,7 @@ import secrets
 import signal
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -30,6 +31,7 @@ from zrun.core.host.ports import describe_holder
 from zrun.wire.frames import LARGEST_UP
 
 MAX_OPEN_FILES: Final = 1 << 17
+DRAIN_POLL_S: Final = 0.01
 
 
 class Certificate:
@@ -171,6 +173,23 @@ class Server(uvicorn.Server):
     async def serve_until_stopped(self) -> None:
         """Serve until `should_exit`. uvicorn gets a duplicate of the socket, so the original keeps listening."""
         await self.serve(sockets=[self._listening.dup()])
+
+    async def drain(self, timeout_s: float) -> None:
+        """Leave new clients in the backlog, and serve those that were accepted until they have gone.
+
+        uvicorn's own shutdown hangs up on a client whose request it has not read yet.
+        """
+        if not self.started:
+            return
+        for acceptor in self.servers:
+            acceptor.close()
+
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline:
+            # The pause comes first, because a connection is listed only in the loop's turn after it was accepted.
+            await asyncio.sleep(DRAIN_POLL_S)
+            if not self.server_state.connections:
+                return
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         self.config.ssl = self._tls  # older versions of uvicorn have no option for a context
