@@ -196,14 +196,14 @@ class Job:
         return found[0]
 
     def find(self, what: str) -> list[int]:
-        pattern = {
-            "coordinator": r"coordinator",
-            "agent": r"\bagent\b(?!\.shim)",
-            "keeper": r"agent\.shim",
-            "supervisor": r"supervisor\.main",
+        """The pids of this run's processes of that kind, oldest first."""
+        argument = {
+            "coordinator": "coordinator",
+            "agent": "agent",
+            "keeper": "zrun.agent.shim.main",
+            "supervisor": "zrun.launch.supervisor.main",
         }[what]
-        run = str(self.run_dir)
-        return [pid for pid, _, argv in _processes() if run in argv and re.search(pattern, argv.replace(run, ""))]
+        return [pid for pid, _, argv in _processes() if str(self.run_dir) in argv and argument in argv.split()]
 
     def story(self) -> str:
         """Everything a person needs to see why a test failed."""
@@ -233,17 +233,21 @@ class Job:
             process.wait()
 
 
-def _processes() -> Iterator[tuple[int, str, str]]:
+def _processes() -> list[tuple[int, str, str]]:
+    """The pid, environment and command of each process, oldest first. Pids wrap around, so they do not tell the age."""
+    processes = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
                 environ = (entry / "environ").read_bytes().replace(b"\0", b"\n").decode("utf-8", "replace")
                 argv = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
-                state = (entry / "stat").read_text().rpartition(")")[2].split()[0]
+                stat = (entry / "stat").read_text().rpartition(")")[2].split()
             except OSError:
                 continue
+            state, started = stat[0], int(stat[19])
             if state != "Z":
-                yield int(entry.name), environ, argv
+                processes.append((started, int(entry.name), environ, argv))
+    return [process[1:] for process in sorted(processes)]
 
 
 def job_yaml(
