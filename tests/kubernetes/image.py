@@ -19,9 +19,10 @@ LIBRARIES = f"/usr/lib/{sysconfig.get_config_var('MULTIARCH')}"
 
 
 def package_mounts():
-    sources = [ROOT / name for name in ("runner", "agent", "dashboard")]
+    # In a checkout, a rank finds the source roots by their names.
+    sources = {f"/opt/checkout/{name}": ROOT / name for name in ("runner", "agent", "dashboard")}
     installed = [path for path in map(Path, sys.path) if path.name == "site-packages" and path.is_dir()]
-    return {f"/opt/packages/{number}": path for number, path in enumerate(sources + installed)}
+    return sources | {f"/opt/packages/{number}": path for number, path in enumerate(installed)}
 
 
 def write_runtime_spec(home, tools):
