@@ -37,6 +37,8 @@ class Policy(IntEnum):
     """zrun 0.6.0."""
     V8 = 8
     """zrun 0.7.0."""
+    V9 = 9
+    """zrun 0.8.0."""
 
 
 CURRENT_POLICY: Final = max(Policy)
