@@ -193,7 +193,27 @@ def finish_if_done(context: EventContext) -> None:
     warnings = [text for node in members(job) for text in node.warned]
     # A warning names a rank that the agent had to terminate after its script's end, so it did not end "by itself".
     ended = "every rank's script ended with code 0" if warnings else "every rank ended by itself with code 0"
-    context.finish(Stage.SUCCEEDED, "; ".join([f"{ended}{step}", *warnings, *_describe_failed_saves(job)]))
+    remarks = [*_describe_early_end(job, current), *warnings, *_describe_failed_saves(job)]
+    context.finish(Stage.SUCCEEDED, "; ".join([f"{ended}{step}", *remarks]))
+
+
+def _describe_early_end(job: Job, current: AttemptRecord) -> list[str]:
+    """Warn if a resumed attempt has ended below a step that the job had passed, other than one that was rolled back."""
+    resumed_step = current.resumed_step or (current.restored[0] if current.restored else 0)
+    if resumed_step:
+        final_step = max(resumed_step, current.last_step or 0)
+        ending = f"ended at step {final_step}"
+    elif not current.last_step and current.were_steps_observable and job.script_save and not job.checkpoints:
+        # An unedited loop reports its resume only with its first step.
+        final_step = job.script_save.save.step
+        ending = f"took no step, and the last save that zrun saw finish is of step {final_step}"
+    else:
+        return []  # its steps are counted from 1, whatever it has loaded
+
+    if final_step >= current.best_before:
+        return []
+    passed = f"the job had reached step {current.best_before}, but attempt {current.number} {ending}"
+    return [f"warning: {passed}, so the training may be incomplete: check how the script counts steps after a resume"]
 
 
 def _describe_failed_saves(job: Job) -> list[str]:
