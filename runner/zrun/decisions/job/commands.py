@@ -11,13 +11,14 @@ from zrun.decisions.job.membership.node_faults import NODE_CHECK
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.membership.silence import fence_stale_nodes
 from zrun.decisions.job.orders import KILL_S
-from zrun.decisions.job.recovery import script_saves
 from zrun.decisions.job.recovery.faults import handle_node_lost
+from zrun.decisions.job.recovery.save_wait import next_save_wait_s
 from zrun.decisions.job.relaunch import handle_relaunch
 from zrun.decisions.job.resume import resume
 from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import PendingStop
 from zrun.decisions.job.stop import preempt, request_stop, restart_gracefully
+from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.order import End
 
@@ -73,8 +74,10 @@ def _expect_kill(context: EventContext, command: Command) -> None:
 
     # The ranks' SIGTERM may be held back for `hold_s`, so that the script reaches its next save. If that save is not
     # due well before the kill, there is nothing to wait for, and the signal goes out at once.
-    if job.pending_stop.hold_s > killed_in_s and not script_saves.next_save_wait_s(context, killed_in_s):
-        job.pending_stop = replace(job.pending_stop, hold_s=0.0)
+    if job.pending_stop.hold_s > killed_in_s:
+        hold_s = min(job.pending_stop.hold_s, next_save_wait_s(context, killed_in_s))
+        if job.policy >= Policy.V9 or not hold_s:
+            job.pending_stop = replace(job.pending_stop, hold_s=hold_s)
 
 
 def _skip_final_save(context: EventContext, why: str) -> None:

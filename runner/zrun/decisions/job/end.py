@@ -34,6 +34,7 @@ from zrun.decisions.job.recovery.budgets import charge_restart_budgets
 from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.restart_policy import decide
 from zrun.decisions.job.recovery.retry_save import step_to_save
+from zrun.decisions.job.recovery.save_wait import advise_grace
 from zrun.decisions.job.recovery.saved_work import describe_final_save
 from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.start import BACKOFF
@@ -102,6 +103,8 @@ def advance_stopping(context: EventContext) -> None:
 
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
     remarks = _remarks_on_stop(job, own_incident)
+    if not remarks and (advice := advise_grace(job, attempt)):
+        remarks = (advice,)
     conclusion = Conclusion(stage, request.why, describe_final_save(job, attempt), remarks)
 
     # The ranks have stopped for a requested restart, so the job goes on.

@@ -15,7 +15,7 @@ from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.end import STOP
 from zrun.decisions.job.orders import KILL_S
-from zrun.decisions.job.recovery import script_saves
+from zrun.decisions.job.recovery.save_wait import next_save_wait_s
 from zrun.decisions.job.state import Conclusion, PendingStop
 from zrun.decisions.job.stop_hangs import cancel_fault_timers
 from zrun.decisions.transitions import ACTIVE_STAGES, Stage
@@ -105,8 +105,8 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
     """Stop the job with a final save, within `within_s` or `preempt.grace`, whichever is shorter."""
     grace = context.spec.preempt.grace_s
     allowed_s = grace if within_s is None else max(0.0, min(within_s, grace))
-    # SIGTERM is held back for the script's next save, if that is due within half of the time that is left.
-    hold_s = script_saves.next_save_wait_s(context, allowed_s) if signal == "TERM" else 0.0
+    # SIGTERM is held back for the script's next save, if that is due in time.
+    hold_s = next_save_wait_s(context, allowed_s) if signal == "TERM" else 0.0
     if not context.job.has_ended:
         # The nodes may vanish at this deadline. A second preemption can only bring it forward.
         context.job.gone_by = min(context.job.gone_by or math.inf, context.now + allowed_s)

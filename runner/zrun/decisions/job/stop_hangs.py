@@ -5,11 +5,12 @@ has a `stopped_at`, the ranks may be saving. From then on, only the stop's grace
 """
 
 from zrun.decisions.events import Suspected
-from zrun.decisions.hang.patience import patience_s
+from zrun.decisions.hang.patience import idle_patience_s, patience_s
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.incidents.evidence import SETTLE
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, force_stop
+from zrun.decisions.policy import Policy
 from zrun.wire.order import End
 
 
@@ -23,7 +24,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     elif event.provable or event.timed_out:
         force_stop(context, event.roll_call)  # such as "3 of 4 ranks in all_reduce #17; rank 2 missing"
     else:
-        _start_patience_timer(context)
+        _start_patience_timer(context, event)
 
 
 def _is_stalled(event: Suspected | None) -> bool:
@@ -36,9 +37,17 @@ def handle_patience_expired(context: EventContext) -> None:
         force_stop(context, "a rank hangs")
 
 
-def _start_patience_timer(context: EventContext) -> None:
-    if PATIENCE not in context.job.timers:
-        context.set_timer(PATIENCE, patience_s(context.job))
+def _start_patience_timer(context: EventContext, event: Suspected | None) -> None:
+    job = context.job
+    if PATIENCE in job.timers:
+        return
+    # A script that trains on until its own next save may pause for as long as at any other time.
+    is_signal_held = job.pending_stop is not None and job.pending_stop.hold_s > 0
+    saves_on_request = job.script_save is not None and job.script_save.save.obeys
+    if job.policy >= Policy.V9 and is_signal_held and not saves_on_request and event is not None:
+        context.set_timer(PATIENCE, idle_patience_s(job, event, context.now))
+    else:
+        context.set_timer(PATIENCE, patience_s(job))
 
 
 def cancel_fault_timers(context: EventContext) -> None:
@@ -48,6 +57,6 @@ def cancel_fault_timers(context: EventContext) -> None:
     stop_will_save = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
     # A stop with a save waits for every rank, so one that already hangs would use up the whole grace period.
     if stop_will_save and incident is not None and incident.suspicion and _is_stalled(incident.suspected):
-        _start_patience_timer(context)
+        _start_patience_timer(context, incident.suspected)
     else:
         context.cancel_timers(PATIENCE)

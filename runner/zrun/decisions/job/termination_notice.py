@@ -7,7 +7,7 @@ spot instance does, the job saves and restarts without that node.
 from zrun.core.states import FaultClass
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import is_member, members
-from zrun.decisions.job.recovery import outages, script_saves
+from zrun.decisions.job.recovery import outages, save_wait
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.state import Job, Member
 from zrun.decisions.job.stop import GUARD_S, preempt, restart_gracefully
@@ -52,7 +52,7 @@ def _handle_departure(context: EventContext, node: Member, leaving_in_s: float, 
     elif job.stage in TRAINING:
         context.open_incident(FaultClass.PREEMPTION, why)
         within = min(leaving_in_s, context.spec.preempt.grace_s)
-        restart_gracefully(context, within, why, script_saves.next_save_wait_s(context, within))
+        restart_gracefully(context, within, why, save_wait.next_save_wait_s(context, within))
 
 
 def _reason_suffix(node: Member) -> str:

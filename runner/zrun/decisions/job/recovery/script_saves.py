@@ -1,25 +1,18 @@
 """Records the newest checkpoint that the script has written by itself, and tells whether a restart will use it.
 
-It also holds a preemption's SIGTERM back if the script's next save is due soon.
-
 A `ScriptSaved` event has the `attempt` that has saved, and the `save` with its step and path.
 """
 
 from dataclasses import replace
 from enum import StrEnum
-from typing import Final
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.policy import Policy
-from zrun.decisions.transitions import TRAINING
+from zrun.decisions.transitions import LEAVING, Stage
 from zrun.decisions.views.schema import SavedStatus
-
-_LATENESS: Final = 1.25
-_REPORT_S: Final = 2.0
-"""The next save is awaited for `_LATENESS` times its expected interval, plus `_REPORT_S` for its report to arrive."""
 
 
 class Use(StrEnum):
@@ -72,25 +65,9 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
             job.latest_attempt.has_newer_save = True
 
     if job.pending_stop is not None:
+        if job.policy >= Policy.V9 and job.stage in LEAVING and job.pending_stop.hold_s:
+            context.attribute_time(Stage.RUNNING)  # the script has trained throughout the wait
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
-
-
-def next_save_wait_s(context: EventContext, within_s: float) -> float:
-    """Return how long to wait for the next save: 0 unless it is due within half of the time that is left.
-
-    A script that saves every 40 s (`next_s`), and did so 30 s ago, is given 1.25 * 40 + 2 - 30 = 22 s. That needs a
-    preemption with at least 44 s left (`within_s`).
-    """
-    job = context.job
-    last = job.script_save
-    if last is None or last.attempt != job.attempt or not last.save.next_s:
-        return 0.0  # this attempt has not saved yet, or its interval is unknown
-
-    wait_s = job.script_saved_at + _LATENESS * last.save.next_s + _REPORT_S - context.now
-    # Only a script that still trains will save. It also does so during a stop whose signal is being held back.
-    is_signal_held = job.pending_stop is not None and job.pending_stop.hold_s > 0
-    is_training = job.stage in TRAINING or is_signal_held
-    return wait_s if is_training and 0 < wait_s <= within_s / 2 else 0.0
 
 
 def script_checkpoint(job: Job) -> SavedStatus | None:
