@@ -62,6 +62,7 @@ COMMANDS = [
     Case("script-twice", "[zrun] python member.py one", "one.pt", LONE, drivers.twice, jobs=2),
     Case("shell-script", "[zrun] bash stages.sh 3", "data.pt first.pt first.log second.pt ledger", TORCHRUN, status=3, jobs=2),
     Case("shell-script-twice", "[zrun] bash stages.sh 0", "first.pt second.pt ledger", TORCHRUN, drivers.twice, jobs=4),
+    Case("lines-without-launcher", "[zrun] bash lines.sh", "data.pt prepared.log model-2.pt ledger", LONE_CHILD, status=7, jobs=2, marks=FRAMEWORK),
     Case("parallel-launches", "[zrun] bash parallel.sh", "left.pt right.pt left.log right.log", (allowed.RENDEZVOUS,), jobs=2),
     Case("tool", "[zrun] tuner train", "train.pt", LONE, drivers.with_tool),
     Case("tool-with-launcher", "[zrun] tuner launch", "tuned.pt", (*LONE, *TORCHRUN), drivers.with_tool, status=4),

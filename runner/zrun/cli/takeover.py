@@ -25,7 +25,7 @@ from zrun.cli.commands.running.torchrun_form import Request
 from zrun.cli.launcher import descriptors
 from zrun.cli.main import report_errors
 from zrun.cli.output import console
-from zrun.cli.output.verdict import command_exit_status
+from zrun.cli.output.verdict import command_exit_status, program_exit_status
 from zrun.cli.takeover_request import read_launch
 from zrun.client.lookup import Target
 from zrun.client.stored import read_verdict
@@ -71,7 +71,7 @@ def main(request_file: Path) -> int:
     code = report_errors(lambda: _run(request, folder, context))
     if code in (*_STOPS, Exit.PREEMPTED):
         _end_command(folder, context, code)
-    # A *stage* is a Lightning script that the command runs without a launcher, as in `python fit.py`. The command
+    # A *stage* is a training script that the command runs without a launcher, as in `python fit.py`. The command
     # expects Python's exit status from it.
     return _UNCAUGHT_ERROR if launch.is_stage and code == Exit.FAILED else code
 
@@ -147,6 +147,8 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
         code = torchrun_form.start(replace(request, spec=part.spec), part.command(), node, part)
 
     part.finish(code)  # records a success, so that the launch can be skipped next time
+    if request.spec.is_stage and part.folder is not None and (status := program_exit_status(read_verdict(part.folder))):
+        raise SystemExit(in_front.finish_host(part.folder, status))
     # `command_exit_status` is not 0 if the program itself has exited with a status of its choice.
     has_program_chosen_code = part.folder is not None and command_exit_status(read_verdict(part.folder))
     # If the program has only started further launches, those are the real runs, and `finish_host` removes this one.
@@ -161,8 +163,8 @@ def _describe(spec: JobSpec) -> str:
     # Leave out the `--local-rank` argument, which the launcher has added.
     typed = [word for word in spec.run if word not in RANK_ARGUMENTS]
     shown = console.one_line(shlex.join(typed), 100)
-    if spec.torchrun is not None and spec.torchrun.is_stage:
-        return f"running {shown} as a job, because it imports Lightning"
+    if spec.is_stage:
+        return f"running {shown} as a job, in case it trains"
     if spec.nodes_are_srun_tasks:
         return f"running {shown} as one job of {spec.nodes_max} tasks"
     ranks = "1 rank" if spec.nproc_per_node == 1 else f"{spec.nproc_per_node} ranks"

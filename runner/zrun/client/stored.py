@@ -26,6 +26,7 @@ class StoredTorchrun(TypedDict):
     signals: list[str]
     earlier_attempts: int
     taken_over: bool
+    is_stage: bool
     options: dict[str, str]
 
 
@@ -116,8 +117,14 @@ def read_supervisor(folder: RunFolder) -> SupervisorState:
 
 
 def read_launches(folder: RunFolder) -> list[str]:
-    """Return the ids of the launches below a job's command, oldest first."""
-    return read_or_empty(folder.launch_ids_file).split()
+    """Return the ids of the launches below a job's command, oldest first. The line `-ID` withdraws a launch."""
+    jobs: list[str] = []
+    for line in read_or_empty(folder.launch_ids_file).split():
+        if line.startswith("-"):
+            jobs = [job for job in jobs if job != line[1:]]
+        else:
+            jobs.append(line)
+    return jobs
 
 
 def read_coordinator(folder: RunFolder) -> CoordinatorAddress:

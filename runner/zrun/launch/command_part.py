@@ -12,10 +12,12 @@ reads a list. `note(name, value)` appends to it, and returns the entries that we
     dirs        the checkpoint folders that launches have reserved
     records     the path of each launch's record, a file in its run
     trained     one entry for each launch that has succeeded and left saves
+    withdrawn   one entry for each stage, such as `python evaluate.py`, that has ended without a training step
 """
 
 import os
 import re
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -33,6 +35,7 @@ from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.launch import (
+    command_record,
     finished_launches,
     launch_command,
     launch_environment,
@@ -44,7 +47,7 @@ from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.identity.invocation import Invocation
 from zrun.launch.launch_command import LaunchCommand
 from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
-from zrun.launch.observer import RunObserver
+from zrun.launch.observer import RunObserver, is_needless_stage, is_untrained_stage
 from zrun.launch.repeats.passing_over import PassRules
 from zrun.launch.repeats.run_search import RunSearch
 from zrun.launch.same_command import Command
@@ -216,6 +219,8 @@ class CommandPart(RunObserver):
         # Only a launch that has succeeded can be skipped, and only if the user has not asked to resume a run with it.
         if run is None or run.state != JobState.SUCCEEDED or self._requested_run is not None:
             return False
+        if is_untrained_stage(run.folder):  # it runs again, like any other line of the command
+            return False
         earlier = self._read_earlier(run.folder)
         rules = PassRules(self._matcher, self._context.options, self._command_folder)
         # A command that starts over, as with `--fresh`, runs all its launches again.
@@ -265,9 +270,7 @@ class CommandPart(RunObserver):
     def on_run_chosen(self, folder: RunFolder) -> None:
         """Record this launch in its run, and in its host."""
         super().on_run_chosen(folder)
-        if self.host is not None:
-            with suppress(OSError), os.fdopen(open_append(self.host.launch_ids_file), "a") as launches:
-                launches.write(f"{folder.job}\n")
+        self._list_in_host(folder.job)
 
         if (earlier := self._read_earlier(folder)) is not None:
             # A previous launch of this command has saved new files (see `finish`). This run may build on the old ones.
@@ -278,6 +281,11 @@ class CommandPart(RunObserver):
 
         self._make_record(folder).write(launch_record.locate(folder, self._node))
         self._adopt_record(launch_record.locate(folder, self._node))
+
+    def _list_in_host(self, line: str) -> None:
+        if self.host is not None:
+            with suppress(OSError), os.fdopen(open_append(self.host.launch_ids_file), "a") as launches:
+                launches.write(f"{line}\n")
 
     def _make_record(self, folder: RunFolder) -> LaunchRecord:
         """Build the launch's record: its position, its command as digests, and the variables that the command set."""
@@ -297,6 +305,9 @@ class CommandPart(RunObserver):
 
     def finish(self, code: int) -> None:
         """After a success, record the files that the launch has left. A later command needs them to pass it over."""
+        if self.folder is not None and is_untrained_stage(self.folder):
+            self._withdraw(self.folder)
+            return
         if code or self.folder is None or not self.is_first:
             return
 
@@ -306,6 +317,14 @@ class CommandPart(RunObserver):
         record.write(launch_record.locate(self.folder, self._node))
         if saved:
             self._command_folder.note("trained")
+
+    def _withdraw(self, folder: RunFolder) -> None:
+        """Let the command go on as if this launch had been an ordinary line. Only a failed one keeps its run."""
+        self._command_folder.note("withdrawn")
+        self._list_in_host(f"-{folder.job}")
+        if is_needless_stage(folder):
+            command_record.withdraw(folder)
+            shutil.rmtree(folder.root, ignore_errors=True)
 
 
 def _name_script(spec: JobSpec, invocation: Invocation, context: CommandContext) -> str:

@@ -8,7 +8,7 @@ another job. The queries tell whether the command's job has trained, or has left
 
 from pathlib import Path
 
-from zrun.client.stored import read_spec, read_state, read_verdict
+from zrun.client.stored import read_launches, read_spec, read_state, read_verdict
 from zrun.core.ipc.command_folder import OUTCOME_FILE
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
@@ -43,9 +43,26 @@ def has_only_launched(folder: RunFolder) -> bool:
     # This file has the command's exit status, and is written only if the command has launched.
     if not (folder.root / OUTCOME_FILE).exists():
         return False
+    return not _has_work(folder)
+
+
+def is_untrained_stage(folder: RunFolder) -> bool:
+    """Whether the job is a Python program below a command that has ended by itself, without a training step."""
+    torchrun = read_spec(folder)["torchrun"]
+    if not (torchrun and torchrun["is_stage"]) or read_state(folder) not in (JobState.SUCCEEDED, JobState.FAILED):
+        return False
+    return not (has_stepped(folder) or read_launches(folder))
+
+
+def is_needless_stage(folder: RunFolder) -> bool:
+    """Whether such a program has succeeded, so that neither its verdict nor its run is of any use."""
+    return is_untrained_stage(folder) and read_state(folder) == JobState.SUCCEEDED and not _has_work(folder)
+
+
+def _has_work(folder: RunFolder) -> bool:
     # `preserved` holds files of the script that zrun has kept from being lost.
     has_files = any(any(place.glob("*")) for place in (folder.checkpoints, folder.root / "preserved"))
-    return not (has_stepped(folder) or has_files)
+    return has_stepped(folder) or has_files
 
 
 def has_unfinished_launch(runs_dir: Path, name: str) -> bool:

@@ -350,6 +350,11 @@ class JobSpec(_Data, frozen=True):
         return self.is_task and not self.once_per_node
 
     @property
+    def is_stage(self) -> bool:
+        """Whether the job is a Python program that a command runs without a launcher."""
+        return self.torchrun is not None and self.torchrun.is_stage
+
+    @property
     def is_typed_command(self) -> bool:
         """Whether rank 0 is a command that the user has typed after `zrun`, or a Python program that this command runs.
 

@@ -152,6 +152,8 @@ class Host:
         stand_in.flush_streams()
         # The program does not inherit the variables with which zrun has seeded this rank.
         child_variables = {name: value for name, value in env.items() if name not in command.seed_variables}
+        with suppress(OSError):
+            rank.command.note("child-program")  # tells stages.py that the command is no Python script
         process = subprocess.Popen(argv, executable=path, env=child_variables, close_fds=False)
         rank.raise_flag(Flag.REPLACED)  # the agent expects no progress from now on
         self._has_child_program = True

@@ -51,6 +51,8 @@ class LaunchWatch:
         """Warns of processes that seem to train without zrun watching them."""
         self.is_suspended = False
         """The script has launched, so zrun looks for neither hangs nor errors in this rank."""
+        self._raised_flags: list[Flag] = []
+        """The flags that the suspension has raised, and that were not up before it."""
         self._is_ending = False
         """zrun is ending the command, so its status is no failure."""
         self._status = 0
@@ -76,13 +78,17 @@ class LaunchWatch:
         elif self.is_suspended and trains_itself(rank):
             # The launches are over, and the script now trains in its own process.
             self._resume_watching()
+        elif self.is_suspended and folder.notes("withdrawn") and not folder.has_launched():
+            self._undo_suspension()
         elif self.is_suspended and has_agent_ordered_exit(rank):
             # The agent is ending this job, but the launch that got its signal has succeeded nevertheless.
             folder.request_exit(Exit.PREEMPTED)
 
     def _suspend_watching(self) -> None:
+        if not self.is_suspended:
+            self._raised_flags = [flag for flag in (Flag.REPLACED, Flag.UNWATCHED) if not self._rank.has_flag(flag)]
         self._rank.raise_flag(Flag.REPLACED)  # the agent expects no progress for now
-        self._rank.raise_flag(Flag.UNWATCHED)  # never lowered: the job may have trained in steps that it did not see
+        self._rank.raise_flag(Flag.UNWATCHED)  # the job may have trained in steps that it did not see
         self.is_suspended = True
         # Hold back the script's errors until `finish`. A scheduler's SIGTERM may kill a shell between the script and
         # its launch, so that the script raises. If the agent heard of that, it would kill the launch during its save.
@@ -93,6 +99,14 @@ class LaunchWatch:
         self._rank.catches_errors = False
         self._rank.report_progress()
         self._rank.lower_flag(Flag.REPLACED)
+
+    def _undo_suspension(self) -> None:
+        """Go on as before the launches, all of which were withdrawn. A later line may still add ranks to this job."""
+        self.is_suspended = False
+        self._rank.catches_errors = False
+        self._rank.report_progress()
+        for flag in self._raised_flags:
+            self._rank.lower_flag(flag)
 
     def _exit_as_spare_copy(self) -> NoReturn:
         """End the command's processes and this one. A spare copy's launcher blocks until it is ended in this way."""

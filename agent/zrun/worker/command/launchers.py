@@ -93,7 +93,7 @@ def at_start(words: list[str]) -> None:
 def run_as_stage() -> None:
     """Run this process's program as a job, and exit with its status. Returns only if zrun declines.
 
-    A *stage* is a Lightning script that the command runs without a launcher, as in `python train.py`.
+    A *stage* is a training script that the command runs without a launcher, as in `python train.py`.
     """
     with Guard("the take-over of this program", warn):
         run_and_exit(Launch(sys.orig_argv[1:], sys.executable, is_single=True, is_stage=True))

@@ -1,7 +1,7 @@
 """Finds out whether a script imports a package, without running the script.
 
 Some choices are due before the script's first line: how to seed it depends on whether it uses zrun (seeds.py), and how
-to start it on whether it uses Lightning (command/lightning_scripts.py). The import may be in any of the user's modules,
+to start it on whether it uses a framework (command/stages.py). The import may be in any of the user's modules,
 so the search begins at the script and follows its import statements from file to file. It stays out of installed
 libraries. It only matches source text, so it misses dynamic imports, and counts those that never run.
 """
@@ -18,6 +18,9 @@ _IMPORT: Final = re.compile(r"(?:^|;)[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ 
 """Matches an import statement. Its groups are the module after `from`, if any, and the list after `import`."""
 _NAME: Final = re.compile(r"(?:^|[,(\n])\s*(\w[\w.]*)")
 """Matches each name in that list, without its `as` alias."""
+_ALIAS: Final = re.compile(r"(\w[\w.]*)[ \t]+as[ \t]+(\w+)")
+_ATTRIBUTE: Final = re.compile(r"(?<![\w.])(\w+)((?:\.\w+)+)")
+"""Matches `a.b.c`. Its groups are `a` and `.b.c`."""
 _MAX_FILES: Final = 500
 
 
@@ -35,8 +38,28 @@ def imports_package(
     """
     roots = [Path(entry) for entry in search_path]
     search = _ImportSearch(roots, _program_packages(arguments, follows_tools=follows_tools))
-    modules = search.walk(_entry_files(arguments, roots))
-    return any(_package_of(module) in wanted for module in modules)
+    sources = search.walk(_entry_files(arguments, roots))
+    return any(_package_of(module) in wanted for source in sources for module in _imports(source))
+
+
+def read_sources(arguments: Sequence[str], search_path: Sequence[str]) -> Iterator[str]:
+    """Yield the text of a program, and of each local module that it imports."""
+    roots = [Path(entry) for entry in search_path]
+    search = _ImportSearch(roots, _program_packages(arguments, follows_tools=False))
+    return search.walk(_entry_files(arguments, roots))
+
+
+def used_names(source: str) -> set[str]:
+    """Return the dotted names that a source text imports, or reaches through an import.
+
+    After `import transformers as hf`, the expression `hf.Trainer` gives `transformers.Trainer`.
+    """
+    variables = {}
+    for module, name_list in _IMPORT.findall(source):
+        variables |= {_package_of(name): _qualify(module, _package_of(name)) for name in _NAME.findall(name_list)}
+        variables |= {alias: _qualify(module, name) for name, alias in _ALIAS.findall(name_list)}
+    attributes = {variables[first] + rest for first, rest in _ATTRIBUTE.findall(source) if first in variables}
+    return {*_imports(source), *attributes}
 
 
 def _entry_files(arguments: Sequence[str], roots: Sequence[Path]) -> list[Path]:
@@ -53,7 +76,7 @@ def _program_packages(arguments: Sequence[str], *, follows_tools: bool) -> set[s
         return {_package_of(arguments[1])}
     script = Path(arguments[0])
     if follows_tools and script.parent.name == "bin":
-        return {_package_of(module) for module in _imports(script)} - sys.stdlib_module_names
+        return {_package_of(module) for module in _imports(_read(script))} - sys.stdlib_module_names
     return set()
 
 
@@ -67,15 +90,16 @@ class _ImportSearch:
         self._lookups: set[tuple[Path, str]] = set()
 
     def walk(self, entry_files: Sequence[Path]) -> Iterator[str]:
-        """Yield every module that these files import, directly or not. At most _MAX_FILES files are read."""
+        """Yield the text of these files and of their imports, direct or not. At most _MAX_FILES files are read."""
         queue = deque(entry_files)
         known_files = set(entry_files)
         for _ in range(_MAX_FILES):
             if not queue:
                 return
             file = queue.popleft()
-            for module in _imports(file):
-                yield module
+            text = _read(file)
+            yield text
+            for module in _imports(text):
                 for source in self._look_up(module, importer=file):
                     if source not in known_files:
                         known_files.add(source)
@@ -94,7 +118,8 @@ class _ImportSearch:
             return importer.absolute().parents[dots - 1 : dots]
 
         package = _package_of(module)
-        if package == "torch":  # on PYTHONPATH it looks local, and would use up _MAX_FILES and seconds of each start
+        # On PYTHONPATH these look local, and would use up _MAX_FILES and seconds of each start.
+        if package in ("torch", "zrun"):
             return []
         if package in self._program_packages:
             return self._roots
@@ -112,18 +137,23 @@ def _package_of(module: str) -> str:
     return module.partition(".")[0]
 
 
-def _imports(file: Path) -> Iterator[str]:
-    """Yield the dotted names that a file imports. `from a import b` gives `a.b`, because `b` may be a module."""
+def _read(file: Path) -> str:
     try:
-        text = file.read_text(encoding="utf-8-sig", errors="replace")
+        return file.read_text(encoding="utf-8-sig", errors="replace")
     except OSError:
-        return
+        return ""
 
-    for module, name_list in _IMPORT.findall(text):
-        prefix = module if not module or module.endswith(".") else f"{module}."
+
+def _imports(source: str) -> Iterator[str]:
+    """Yield the dotted names that a text imports. `from a import b` gives `a.b`, because `b` may be a module."""
+    for module, name_list in _IMPORT.findall(source):
         names = _NAME.findall(name_list) or ["__init__"]  # `import *` names nothing, but runs the package
         for name in names:
-            yield prefix + name
+            yield _qualify(module, name)
+
+
+def _qualify(module: str, name: str) -> str:
+    return module + name if not module or module.endswith(".") else f"{module}.{name}"
 
 
 def _sources(folder: Path, module: str) -> Iterator[Path]:

@@ -14,6 +14,7 @@ The sections and their main labels are:
 """
 
 from collections.abc import Callable
+from signal import Signals
 from typing import Final
 
 from zrun.cli.output.console import escape_control_characters
@@ -87,6 +88,16 @@ def command_exit_status(status: JobVerdict) -> int:
     """Return the status with which a command has chosen to end, as by `exit 3` in its shell script, or else 0."""
     fatal = _find_fatal_incident(status)
     return (fatal["exit_code"] or 0) if fatal is not None and fatal["class"] == FaultClass.EXIT else 0
+
+
+def program_exit_status(status: JobVerdict) -> int:
+    """Return the status that a shell would have got from the process that failed the job, or 0 if that is unknown."""
+    fatal = _find_fatal_incident(status)
+    if fatal is None:
+        return 0
+    if number := Signals.__members__.get(fatal["signal"] or ""):
+        return 128 + number
+    return fatal["exit_code"] or 0
 
 
 def _format_own_exit(

@@ -41,8 +41,6 @@ _REMOTE: Final = frozenset({"srun", "ssh", "pdsh", "mpirun", "mpiexec", "docker"
 _OWN_MODULES: Final = ("zrun.cli.", "zrun.launch.")
 _RANK_VARIABLES: Final = (b"LOCAL_RANK", b"WORLD_SIZE", b"MASTER_PORT", b"TORCHELASTIC_RUN_ID")
 _LOOK_EVERY_S: Final = 1.0
-_LONG_S: Final = 300.0
-"""A process that uses torch for this long without reaching a launcher may be the training."""
 _POLL_S: Final = 0.02
 
 
@@ -66,7 +64,7 @@ def signal_command(number: int) -> list[Proc]:
     """
     processes = [stat.proc for pid in _outside_jobs(os.getpid()) if (stat := procfs.read_stat(pid))]
     for proc in processes:
-        syscalls.send(proc.pid, signal.SIGVTALRM if _program(proc.pid) in _SHELLS else number, proc.started)
+        syscalls.send(proc.pid, signal.SIGVTALRM if program_of(proc.pid) in _SHELLS else number, proc.started)
     return processes
 
 
@@ -160,7 +158,7 @@ class Escapes:
             return ""
 
         # For example, `ssh node2 torchrun train.py`.
-        if _program(stat.pid) in _REMOTE and mentions_launcher(words):
+        if program_of(stat.pid) in _REMOTE and mentions_launcher(words):
             return f"this launch is not watched, because it runs elsewhere; put zrun in front of its launcher: {line}"
 
         # zrun watches a process that the script has started once it joins a process group. So give it time for that,
@@ -168,23 +166,13 @@ class Escapes:
         if self._may_join(stat.pid) and (has_spawned_group() or now - self._first_seen[stat.proc] < JOIN_S):
             return ""
 
-        if self._is_rank(stat.pid) and _program(stat.pid).startswith("python"):
+        if self._is_rank(stat.pid) and program_of(stat.pid).startswith("python"):
             rank_count = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()
             script = shlex.join(word for word in words[1:] if word != "-u")
             return (
                 "a launcher has started ranks out of zrun's sight, so they are not watched; to have them watched, run "
                 f"this in its place: zrun --nproc-per-node {rank_count} {script}"
             )
-
-        # A plain `python train.py` runs for long, has loaded torch, and has no job of zrun below it. The upper bound on
-        # its age keeps its memory map from being read at every later scan.
-        has_just_become_long = _LONG_S <= now - self._first_seen[stat.proc] < _LONG_S + 2 * _LOOK_EVERY_S
-        if (
-            has_just_become_long
-            and "libtorch" in procfs.read_or_empty(PROC / str(stat.pid) / "maps")
-            and not _has_job(stat.pid)
-        ):
-            return f"this stage has no launcher, so it is not watched; if it trains, put zrun in front of it: {line}"
         return ""
 
 
@@ -196,8 +184,8 @@ def _outside_jobs(pid: int) -> Iterator[int]:
             yield from _outside_jobs(child)
 
 
-def _has_job(pid: int) -> bool:
-    return any(map(_is_zrun, procfs.descendants(pid)))
+def has_loaded_torch(pid: int) -> bool:
+    return "libtorch_python" in procfs.read_or_empty(PROC / str(pid) / "maps")
 
 
 def _is_zrun(pid: int) -> bool:
@@ -214,7 +202,7 @@ def _words(pid: int) -> list[str]:
     return [os.fsdecode(word) for word in procfs.read_proc(pid, "cmdline").split(b"\0")[:-1]]
 
 
-def _program(pid: int) -> str:
+def program_of(pid: int) -> str:
     try:
         return (PROC / str(pid) / "exe").readlink().name
     except OSError:

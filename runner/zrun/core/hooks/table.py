@@ -1008,6 +1008,13 @@ _LAUNCHERS: Final = (
         ),
     ),
     Feature(
+        "shell-lines",
+        modules=_OPTIMIZER,
+        installer=None,
+        without="a shell script's line that imports Trainer or `Session` is no job, and trains without a warning",
+        hooks=(Hook(AFTER_STEP, "Warns that a program below the command trains unwatched", Kind.REGISTERED),),
+    ),
+    Feature(
         "own-group",
         modules=("torch.distributed.distributed_c10d",),
         installer=None,

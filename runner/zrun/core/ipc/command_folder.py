@@ -127,7 +127,7 @@ class Launch:
         is_typed: The words are torchrun's command line as the user wrote it, so `PET_*` variables may add options. If
             zrun cannot parse them, torchrun runs and parses them itself, and a later hook offers the launch again.
         no_defaults: The environment variables for which torchrun sets a default in its ranks, and this launcher none.
-        is_stage: There is no launcher. The command runs a Lightning script directly, as in `python train.py`, and zrun
+        is_stage: There is no launcher. The command runs a training script directly, as in `python train.py`, and zrun
             makes a job of that process. The command gets its exit status. `is_single` is set too.
         handles_signals: The launcher has signal handlers, as torch's has. So its ranks inherit no signal as ignored.
         is_task: The launcher is srun, and this node is one of its tasks.
@@ -204,7 +204,9 @@ class CommandFolder:
         return list(json.loads(procfs.read_or_empty(self.path / f"{kind}.notes") or "[]"))
 
     def has_launched(self) -> bool:
-        return (self.path / "launches.notes").exists()
+        """Whether the command has made a launch, other than a stage that has ended without a training step."""
+        withdrawn = self.notes("withdrawn")  # read first, since each entry follows one in the other list
+        return len(self.notes("launches")) > len(withdrawn)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

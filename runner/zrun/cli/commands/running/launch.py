@@ -46,7 +46,7 @@ from zrun.formats import other_runs
 from zrun.launch import command_record, runs, slurm_runs
 from zrun.launch.job_file import JobFile
 from zrun.launch.node_access import JoinWatch
-from zrun.launch.observer import RunObserver, has_only_launched
+from zrun.launch.observer import RunObserver, has_only_launched, is_needless_stage
 from zrun.launch.start.cluster import submit_run
 from zrun.launch.start.embedded import Origin, PreparedRun, prepare_run, switch_to_earlier_run
 from zrun.launch.start.unused_fields import Way, find_unused
@@ -425,11 +425,14 @@ def _should_omit_verdict(origin: Origin, run: PreparedRun) -> bool:
     - A job file's run has turned out to repeat an older run's training, and that run is resumed instead.
     - A command on one node, such as a sweep script, has only launched trainings, which have their own verdicts.
     - zrun has resumed such a command unasked, and its ranks have refused that, so a new run follows.
+    - A shell script's line has succeeded without training.
     """
     if isinstance(origin, JobFile):
         return bool(other_runs.read_match(run.folder))
     if run.spec.nodes_max > 1:
         return False
+    if is_needless_stage(run.folder):
+        return True
     return has_only_launched(run.folder) or (run.choice.is_implicit_resume and origin.was_refused())
 
 

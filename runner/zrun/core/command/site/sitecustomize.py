@@ -17,6 +17,7 @@ _FOLDER = os.path.dirname(__file__)
 _RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path")
 _LIGHTNING = ("lightning", "lightning_fabric", "pytorch_lightning")
 _PACKAGES = ("torch.distributed.launcher", "accelerate.commands") + _LIGHTNING  # noqa: RUF005 - Python 2 has no *
+_LIBRARIES = ("torch", "transformers") + _LIGHTNING  # noqa: RUF005
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "deepspeed.launcher.launch")
 _OLDEST_PYTHON = (3, 10)
 
@@ -41,26 +42,26 @@ def _call(function, *arguments):
         getattr(launchers, function)(*arguments)
 
 
-def _watch_for_process_group():
-    """Let this process become a rank, if it joins a process group."""
+def _start_watching(module):
+    """Call the function `watch` of a module of zrun, and leave sys.path as it was."""
     path = sys.path[:]
     sys.path.append(_RANK_PATH)
     try:
-        _import("zrun.worker.spawned.joining").watch()
+        _import(module).watch()
     except Exception as error:
         sys.stderr.write("zrun: warning: cannot watch ranks in " + sys.executable + ": " + repr(error) + "\n")
     finally:
         sys.path[:] = path
 
 
-def _is_lightning_job(words):
-    """Whether this program uses Lightning and should run as a job.
+def _is_stage(words):
+    """Whether this program uses Lightning, Trainer or `Session`, and should run as a job.
 
     `words` are the interpreter's options and the script, such as ["-u", "train.py"]. The check needs zrun's modules, so
     it runs in a forked child, and this process imports nothing.
     """
-    is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIGHTNING)
-    # Spare the fork if Lightning is not installed, or if there is no script: a prompt, `python -` or `python -c`.
+    is_installed = any(os.path.isdir(os.path.join(entry, name)) for entry in sys.path for name in _LIBRARIES)
+    # Spare the fork if none of those is installed, or if there is no script: a prompt, `python -` or `python -c`.
     if not (is_installed and words) or sys.argv[0] in ("", "-", "-c"):
         return False
 
@@ -77,13 +78,13 @@ def _is_lightning_job(words):
         # Discard stderr. If zrun cannot be imported, `_call` warns of that once the process reaches a launcher.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
         sys.path.append(_RANK_PATH)
-        status = int(not __import__("zrun.worker.command.lightning_scripts", fromlist=["is_job"]).is_job(words))
+        status = int(not __import__("zrun.worker.command.stages", fromlist=["is_job"]).is_job(words))
     finally:
         os._exit(status)
 
 
 class _Finder:
-    """Finds no module. It only notices the first import of a package that has a launcher or process groups."""
+    """Finds no module. It only notices the first import of a package that has a launcher, groups or optimizers."""
 
     def __init__(self, workdir):
         self._workdir = workdir
@@ -98,11 +99,13 @@ class _Finder:
 
         # ZRUN_INVITATION means that a job's script has started this process, which may become a rank of that job.
         if name == "torch.distributed" and os.path.exists(os.environ.get("ZRUN_INVITATION", "")):
-            _watch_for_process_group()
+            _start_watching("zrun.worker.spawned.joining")
+        if name == "torch.optim":
+            _start_watching("zrun.worker.command.unwatched")
 
 
 def _watch():
-    """Watch this process's later imports. If it is a launcher or a Lightning script, hand over to zrun at once."""
+    """Watch this process's later imports. If it is a launcher or a training script, hand over to zrun at once."""
     command_folder = os.environ.get("ZRUN_COMMAND_DIR", "")
     if not os.path.isdir(command_folder):  # the command has ended, or runs on another node
         return
@@ -120,7 +123,7 @@ def _watch():
     # `dispatched` announces such a process, which is to run as a job too.
     if is_launcher or os.path.exists(os.path.join(command_folder, "dispatched")):
         _call("at_start", words)  # runs the launch as a job
-    if not is_launcher and _is_lightning_job(words):
+    if not is_launcher and _is_stage(words):
         _call("run_as_stage")  # runs the whole program as a job
 
 

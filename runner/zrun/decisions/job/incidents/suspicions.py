@@ -14,6 +14,7 @@ from zrun.decisions.hang.patience import full_patience_s, idle_patience_s, is_ad
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.incidents.diagnosis import current_incident
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, fail_attempt
+from zrun.decisions.job.recovery.stages import is_stage_before_training
 from zrun.decisions.job.state import Incident
 from zrun.decisions.root_cause.disagreement import summarize_paths
 from zrun.decisions.root_cause.formatting import with_source_lines
@@ -65,6 +66,8 @@ def _end_or_wait(context: EventContext, incident: Incident, event: Suspected) ->
         context.set_reason(f"suspected: {incident.headline} (watchdog.on_hang: notify, so no action is taken)")
     elif event.kind == "slow":
         context.set_reason(f"suspected: {incident.headline}; slow but not hung, so no action is taken")
+    elif is_stage_before_training(job) and not event.collective:
+        context.set_reason(f"suspected: {incident.headline}; it has taken no training step, so no action is taken")
     elif event.provable or event.timed_out:  # as in a deadlock, or after a collective's timeout
         fail_attempt(context)
     elif event.on_purpose:

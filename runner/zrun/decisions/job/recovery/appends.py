@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import PurePath
 
 from zrun.core.strings.formatting import format_list
+from zrun.decisions.job.recovery.stages import is_stage_before_training
 from zrun.decisions.job.state import Job
 from zrun.wire.report import MAX_FILES
 
@@ -24,6 +25,8 @@ def reason_not_to_repeat(job: Job) -> str:
     """Return why the script should not be restarted unless the user asks, or ""."""
     if job.latest_attempt is None or any(attempt.completed or attempt.last_step for attempt in job.attempts):
         return ""
+    if is_stage_before_training(job):
+        return "not retried: this line of the command has taken no training step"
     names = sorted({PurePath(path).name for paths in job.latest_attempt.appended.values() for path in paths})
     return f"not retried: a restart would append to {format_list(names, 3)} again" if names else ""
 

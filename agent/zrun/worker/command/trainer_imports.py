@@ -1,0 +1,51 @@
+"""Guesses from a program's source whether it trains with Trainer or `Session` in its own process."""
+
+import re
+from collections.abc import Iterable
+from importlib import metadata
+from typing import Final
+
+from zrun.core.command.launcher_words import starts_launcher
+from zrun.worker.startup.script_imports import used_names
+
+_STARTS_PROCESSES: Final = ("subprocess.", "os.system", "os.exec")
+_LAUNCHER_MODULES: Final = ("torch.distributed.run", "torch.distributed.launch", "accelerate.commands.launch")
+_BETWEEN_STRINGS: Final = re.compile(r"""["']\s*,\s*f?["']""")
+_STRING: Final = re.compile(r"""["']([^"'\n]+)["']""")
+_NEEDS_TRANSFORMERS: Final = re.compile(r"transformers(?![\w.-])(?!.*\bextra\b)")
+"""Matches a requirement such as `transformers>=4.56`, unless it is optional."""
+
+
+def may_train_itself(sources: Iterable[str]) -> bool:
+    """Whether one of these source texts imports Trainer or `Session`, and none calls a launcher.
+
+    The launches of a program that does call one are jobs already, and must stay those of the whole command.
+    """
+    has_import = False
+    for source in sources:
+        names = used_names(source)
+        if _calls_launcher(source, names):
+            return False
+        has_import = has_import or "zrun.worker.Session" in names or any(map(_is_trainer, names))
+    return has_import
+
+
+def _is_trainer(name: str) -> bool:
+    """Whether this is a trainer of transformers or of a library that is built on it, as `trl.SFTTrainer` is."""
+    package = name.partition(".")[0]
+    if not package or not name.endswith("Trainer"):
+        return False
+    try:
+        return package == "transformers" or any(map(_NEEDS_TRANSFORMERS.match, metadata.requires(package) or ()))
+    except metadata.PackageNotFoundError:
+        return False  # a module of the user's, whose own imports are searched too
+
+
+def _calls_launcher(source: str, names: set[str]) -> bool:
+    if any(name.startswith(_LAUNCHER_MODULES) for name in names):
+        return True
+    if not any(name.startswith(_STARTS_PROCESSES) for name in names):
+        return False
+    # ["accelerate", "launch", script] becomes "accelerate launch". The word "script" stands for such variables.
+    strings = _STRING.findall(_BETWEEN_STRINGS.sub(" ", source))
+    return any(starts_launcher([string, "script"]) for string in strings)
