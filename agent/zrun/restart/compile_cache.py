@@ -35,11 +35,22 @@ def install(patches: Patches, rank: RankContext) -> None:
         return
     guard = Guard("the shared compile cache", rank.warn)
     name = f"torch-{torch.__version__}-{torch.backends.cpu.get_cpu_capability()}-{local_rank}.bin"
-    bundle = Bundle(Path(run_dir, "compile-cache", name), guard)
+    bundle = Bundle(_locate(name), guard)
     patches.observe("compile_fx", lambda *_, **__: bundle.before_compile(), guard)
-    # Only on the first node is a rank's number equal to its local rank.
-    if str(rank.rank) == local_rank:
-        rank.step_pollers.append(guard.wrap(bundle.save_if_changed))
+    save_if_changed = guard.wrap(bundle.save_if_changed)
+
+    def choose_saver() -> None:
+        rank.remove_poller(save_if_changed)
+        # Only on the first node is a rank's number equal to its local rank.
+        if str(rank.rank) == local_rank:
+            rank.step_pollers.append(save_if_changed)
+
+    choose_saver()
+    rank.join_listeners += [choose_saver, lambda: bundle.move_to(_locate(name))]
+
+
+def _locate(name: str) -> Path:
+    return Path(env.get(env.RUN_DIR), "compile-cache", name)
 
 
 class Bundle:
@@ -55,6 +66,9 @@ class Bundle:
         self._countdown = 0
         """How many steps or phases must still end before the next save, or 0 if none is due."""
         self._stored_bytes = 0
+
+    def move_to(self, path: Path) -> None:
+        self._path = path
 
     def before_compile(self) -> None:
         self._countdown = 3  # the backward pass is compiled later, possibly after a phase has ended

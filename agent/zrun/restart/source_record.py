@@ -75,6 +75,16 @@ class Sources:
         """The thread that does the writing, so that a stalled file system does not hold the script up for long."""
         return StorageThread()
 
+    def move_to(self, record: Path, *, marks_new_files: bool) -> None:
+        """Continue in another run directory, and write there what is known so far."""
+        self._record = record
+        self._marks_new_files = marks_new_files
+        self._run = RunFolder(record.parents[1])
+        self.add(())
+        with suppress(OSError):
+            for file in tuple(self._marked):
+                self._storage.post(partial(_write, self._run.result_mark(file), file))
+
     def detect_edited_files(self) -> list[str]:
         """Return the files that differ from the previous attempt's record, and keep their new digests for this one."""
         previous = sources.read(self._record)

@@ -41,9 +41,8 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         # Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`.
         named_files = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
         # Each rank may create many files of its own, such as shards, so only rank 0 marks those that are new.
-        rank_sources = Sources(
-            sources.locate(Path(env.get(env.RUN_DIR)), rank.rank), named_files, marks_new_files=rank.rank == 0
-        )
+        rank_sources = Sources(_locate(rank), named_files, marks_new_files=rank.rank == 0)
+        rank.join_listeners.append(lambda: rank_sources.move_to(_locate(rank), marks_new_files=rank.rank == 0))
         _on_any_rank[:] = [rank_sources]
         if env.of_rank("LOCAL_RANK", "0") != "0":
             return
@@ -57,6 +56,10 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         rank_sources.add(name for name in named_files if name.endswith(_ARGUMENT_SUFFIXES))
         rank.pollers.append(rank_sources.poll)
         _on_first_rank[:] = [rank_sources]
+
+
+def _locate(rank: RankContext) -> Path:
+    return sources.locate(Path(env.get(env.RUN_DIR)), rank.rank)
 
 
 def was_edited() -> bool:

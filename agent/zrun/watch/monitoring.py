@@ -14,7 +14,7 @@ from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.process.termination import Termination
 from zrun.watch.rank import stack_dumps
-from zrun.watch.rank.context import RankContext, spool_folder
+from zrun.watch.rank.context import RankContext, spool_file, spool_folder
 from zrun.watch.rank.script_kinds import script_kinds_of
 from zrun.watch.rank.signal_pipe import SignalPipe
 from zrun.watch.rank.sigterm import SigtermHandler
@@ -28,7 +28,7 @@ def start(rank: RankContext) -> None:
     """
     folder = spool_folder()
     stack_dumps.allow_ptrace()
-    stacks = stack_dumps.StackDumper(folder / f"rank-{rank.rank}.stacks") if folder is not None else None
+    stacks = stack_dumps.StackDumper(spool_file(rank, "stacks")) if folder is not None else None
     if rank.heartbeat is None or rank.script_caller is None:
         return  # no agent watches this process
 
@@ -40,10 +40,13 @@ def start(rank: RankContext) -> None:
     atexit.register(watcher.stop)
 
     if folder is not None:
-        rank.pollers.append(FlightDump(rank, folder / f"rank-{rank.rank}.flight").poll)
+        flight_dump = FlightDump(rank, spool_file(rank, "flight"))
+        rank.pollers.append(flight_dump.poll)
+        rank.join_listeners.append(lambda: flight_dump.move_to(spool_file(rank, "flight")))
     script_kinds_of(rank).watch()
     if stacks is not None:
         stacks.arm()
+        rank.join_listeners.append(lambda: stacks.move_to(spool_file(rank, "stacks")))
         # This tells the agent that it may now ask for stack dumps.
         rank.raise_flag(Flag.DUMP_READY)
     # These callbacks run just before the script starts.

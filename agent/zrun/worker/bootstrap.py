@@ -215,5 +215,5 @@ def _prepare_imports(rank: RankContext, hide_preloaded: Callable[[RankContext], 
         return
     if rank.heartbeat is not None and (folder := env.get(env.ATTEMPT_DIR)):
         with Guard("import tracking", rank.warn):
-            record = Path(folder).parent / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
+            record = Path(folder).parent / import_record.FILE.format(env.of_rank("LOCAL_RANK", "0"))
             rank.pollers.append(import_record.ImportRecorder(rank, record).poll)

@@ -78,7 +78,7 @@ def _preload(node_dir: Path, shim_socket: socket.socket, flags: set[str]) -> Pre
         WANTED           Import at full speed, without leaving the CPU to a running training.
         ANY_NODE_RANK    This is a spare node, so the standby does not know yet which rank it will be.
     """
-    own_record = node_dir / import_record.FILE.format(env.get("LOCAL_RANK", "0"))
+    own_record = node_dir / import_record.FILE.format(env.of_rank("LOCAL_RANK", "0"))
     if NO_PRELOAD in flags:
         return Preload(own_record)
 

@@ -2,7 +2,9 @@
 
 import pytest
 
+from zrun.core.ipc.settings import RankSettings
 from zrun.restart.trackers.run_ids import RunIds, run_key
+from zrun.watch.rank.context import RankContext
 
 
 @pytest.mark.parametrize(
@@ -22,12 +24,13 @@ def test_names_match_if_only_their_timestamps_differ(first, second, same):
 
 def test_only_an_unambiguous_run_of_the_same_rank_is_continued_once(tmp_path, monkeypatch):
     monkeypatch.setenv("ZRUN_RUN_DIR", str(tmp_path))
-    first = RunIds("wandb", 0)
+    first = RunIds("wandb", RankContext(0, 2, 1, RankSettings()))
     for key, run in [("main", "a"), ("fold", "b"), ("fold", "c")]:
         assert first.previous(key) is None
         first.record(key, run, None)
-    second = RunIds("wandb", 0)
+    second = RunIds("wandb", RankContext(0, 2, 2, RankSettings()))
     assert (second.previous("main"), second.previous("fold")) == ("a", None)
     second.record("main", "replacement", "a")
     assert second.previous("main") is None
-    assert [RunIds("wandb", rank).previous("main") for rank in (0, 1)] == ["replacement", None]
+    ranks = [RankContext(number, 2, 3, RankSettings()) for number in (0, 1)]
+    assert [RunIds("wandb", rank).previous("main") for rank in ranks] == ["replacement", None]

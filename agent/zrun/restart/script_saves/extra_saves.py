@@ -60,6 +60,11 @@ class ExtraSaves:
         self.ledger = Ledger(Path(folder).parent, rank.attempt, rank.rank, rank.warn) if folder else None
         self.scratch = ScratchFolders(rank, self.ledger)
         """Provides the hidden folders in which saves are written and deleted."""
+        rank.join_listeners.append(self._follow_join)
+
+    def _follow_join(self) -> None:
+        if self.ledger is not None:
+            self.ledger.move_to(Path(env.get(env.ATTEMPT_DIR)).parent, self.rank.rank)
 
     def take_over(self, earlier: list[Entry]) -> None:
         """Learn the extra saves of the earlier attempts, and delete their hidden folders. Call before the script."""

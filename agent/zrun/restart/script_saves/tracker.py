@@ -9,8 +9,10 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
+from zrun.core import env
 from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
@@ -19,7 +21,7 @@ from zrun.restart.script_saves import held_files
 from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
-from zrun.restart.script_saves.file_events import FileEvent
+from zrun.restart.script_saves.file_events import FileEvent, list_own_folders
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.recording.backups import Backups
 from zrun.restart.script_saves.recording.operations import FileOperations
@@ -87,8 +89,7 @@ class Tracker:
         self._training.protection_reporter.has_loaded = self._has_loaded
 
         # The training: recording the new saves, and protecting the earlier ones.
-        run = RunFolder(run_dir.resolve())
-        self.ignored_dirs = [run.resume_audit_dir, run.batches]
+        self.ignored_dirs = _list_ignored_dirs(run_dir)
         """Directories that zrun itself writes to. A script may save elsewhere in the run directory."""
         self.recorder = SaveRecorder(
             rank, ledger, self.resumption, earlier=self.earlier_files, ignored=self.ignored_dirs
@@ -120,6 +121,17 @@ class Tracker:
             operations.on_event,
         ]
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
+        rank.join_listeners.append(partial(self._follow_join, evidence))
+
+    def _follow_join(self, evidence: ResumeEvidence) -> None:
+        """Point the parts at the run directory of the job that this task of srun has joined."""
+        run_dir = Path(env.get(env.RUN_DIR))
+        self.ledger.move_to(Path(env.get(env.ATTEMPT_DIR)).parent, self.rank.rank)
+        evidence.references.move_to(self.ledger.node_dir, self.rank.rank)
+        self._backups.folder = run_dir / kept_files.STORE
+        self.handover.backup_dir = self._backups.folder
+        self.ignored_dirs[:] = _list_ignored_dirs(run_dir)
+        self.appends.own_dirs = list_own_folders()
 
     @property
     def is_tracking_thread(self) -> bool:
@@ -213,3 +225,8 @@ class Tracker:
         copy = kept_files.keep(self.earlier_output_handler.locate(path), [place], kept_files.copy)
         self.earlier_files.pop(path, None)
         return copy
+
+
+def _list_ignored_dirs(run_dir: Path) -> list[Path]:
+    run = RunFolder(run_dir.resolve())
+    return [run.resume_audit_dir, run.batches]

@@ -28,7 +28,7 @@ class _Runs:
     def __init__(self, rank: RankContext, guard: Guard) -> None:
         self._rank = rank
         self._guard = guard
-        self._run_ids = RunIds("mlflow", rank.rank)
+        self._run_ids = RunIds("mlflow", rank)
         self._old_params: dict[str, dict[str, str]] = {}
         """The parameters of each continued run."""
 

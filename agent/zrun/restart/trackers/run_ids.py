@@ -8,6 +8,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
+from zrun.watch.rank.context import RankContext
 
 _TIMESTAMP: Final = re.compile(
     r"""(?<![\d.])(?:
@@ -31,10 +32,22 @@ def trackers_dir() -> Path:
 class RunIds:
     """Keeps the ids of one tracker's runs on one rank in a JSON file, by their `run_key`. Methods raise OSError."""
 
-    def __init__(self, tracker: str, rank: int) -> None:
-        self._path = trackers_dir() / f"{tracker}-rank-{rank}.json"
+    def __init__(self, tracker: str, rank: RankContext) -> None:
+        self._tracker = tracker
+        self._rank = rank
+        self._path = self._locate()
+        self._written: dict[str, list[str]] = {}
         self._started: set[str] = set()
         """The keys that this process has used. If it uses one again, it means a second run."""
+        rank.join_listeners.append(self._follow_join)
+
+    def _locate(self) -> Path:
+        return trackers_dir() / f"{self._tracker}-rank-{self._rank.rank}.json"
+
+    def _follow_join(self) -> None:
+        self._path = self._locate()
+        if self._written:
+            self._write(self._written)
 
     def previous(self, key: str) -> str | None:
         """Return the run of an earlier attempt that this process should continue.
@@ -51,8 +64,12 @@ class RunIds:
         runs_by_key = self._read()
         if run not in runs_by_key.get(key, []):
             runs_by_key[key] = [*(other for other in runs_by_key.get(key, []) if other != replaces), run]
-            make_folder(self._path.parent)
-            write_json(self._path, runs_by_key)
+            self._write(runs_by_key)
+
+    def _write(self, runs_by_key: dict[str, list[str]]) -> None:
+        self._written = runs_by_key
+        make_folder(self._path.parent)
+        write_json(self._path, runs_by_key)
 
     def _read(self) -> dict[str, list[str]]:
         return dict(json.loads(self._path.read_bytes())) if self._path.exists() else {}

@@ -42,7 +42,7 @@ class _Writers:
         self._rank = rank
         self._guard = guard
         self._purger = purger
-        self._run_ids = RunIds("tensorboard", rank.rank)
+        self._run_ids = RunIds("tensorboard", rank)
         """Remembers the directories from one attempt to the next, by their names without the generated part."""
         self._used_by_requested: dict[str, str] = {}
         """The directories of this attempt, because Trainer opens its directory several times."""

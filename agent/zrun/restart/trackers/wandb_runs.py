@@ -24,7 +24,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):  # there is no place to record the ids
         return
     guard = Guard(patches.feature.name, rank.warn)
-    run_ids = RunIds("wandb", rank.rank)
+    run_ids = RunIds("wandb", rank)
 
     def init(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         key = previous_id = run = None

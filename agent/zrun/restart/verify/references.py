@@ -56,6 +56,10 @@ class References:
         self._written: set[SaveId] = set()
         self._corrections: list[Path] = []
 
+    def move_to(self, node_dir: Path, rank: int) -> None:
+        self._node_dir = node_dir
+        self._rank = rank
+
     def _path(self, save: SaveId, suffix: str) -> Path:
         return self._node_dir / _FOLDER / f"{save.attempt}-{save.step}-{self._rank}{suffix}"
 

@@ -31,6 +31,10 @@ class FlightDump:
         self._guard = Guard("flight recorder dump", rank.warn)
         self.thread: threading.Thread | None = None
 
+    def move_to(self, path: Path) -> None:
+        self._path = path
+        self._last_handled_request = 0
+
     def poll(self, at_boundary: bool) -> None:
         """Start a dump if the agent has made a new request, and no dump is running.
 

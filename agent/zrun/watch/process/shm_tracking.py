@@ -9,7 +9,6 @@ A leaked segment holds memory until the node reboots. `shm_open` is wrapped, bec
 """
 
 import contextlib
-import functools
 import os
 from pathlib import Path
 from typing import Any, Final
@@ -25,13 +24,17 @@ PLACE: Final = Path("/dev/shm")  # noqa: S108 - the kernel's own place for share
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    registry_dir = Path(env.get(env.SHM_DIR))
     guard = Guard("shared memory tracking", rank.warn)
-    patches.observe("shm_open", functools.partial(_shm_open, registry_dir), guard)
-    patches.on_audit_events(guard.wrap(functools.partial(_before_bind, registry_dir)))
+    patches.observe("shm_open", _shm_open, guard)
+    patches.on_audit_events(guard.wrap(_before_bind))
 
 
-def _before_bind(registry_dir: Path, _event: str, args: tuple[Any, ...]) -> None:
+def _register(record: SegmentRecord) -> None:
+    if folder := env.get(env.SHM_DIR):
+        register_segment(Path(folder), record)
+
+
+def _before_bind(_event: str, args: tuple[Any, ...]) -> None:
     address = args[1]
     if not isinstance(address, str):  # not a path, but (host, port), for example
         return
@@ -39,10 +42,10 @@ def _before_bind(registry_dir: Path, _event: str, args: tuple[Any, ...]) -> None
     directory = Path(address).parent
     if directory.name.startswith("pymp-"):  # multiprocessing's prefix
         with contextlib.suppress(OSError):
-            register_segment(registry_dir, SegmentRecord(str(directory), directory.stat().st_ino))
+            _register(SegmentRecord(str(directory), directory.stat().st_ino))
 
 
-def _shm_open(registry_dir: Path, path: str, flags: int, *_: Any, **__: Any) -> Observation:
+def _shm_open(path: str, flags: int, *_: Any, **__: Any) -> Observation:
     """Record a segment that this call creates. One that exists already may belong to another program."""
     name = path.lstrip("/")
     if flags & os.O_CREAT and (flags & os.O_EXCL or not (PLACE / name).exists()):
@@ -50,4 +53,4 @@ def _shm_open(registry_dir: Path, path: str, flags: int, *_: Any, **__: Any) -> 
         handle, error = yield
         if error is None:
             with contextlib.suppress(OSError):  # the attempt may be over, its folder gone
-                register_segment(registry_dir, SegmentRecord(name, os.fstat(handle).st_ino))
+                _register(SegmentRecord(name, os.fstat(handle).st_ino))

@@ -21,7 +21,7 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.host.private_files import open_append, read_plain
 from zrun.watch.errors import samples, worker_deaths
 from zrun.watch.pytorch.crash_search import LoaderWorker, find_crashing_sample
-from zrun.watch.rank.context import RankContext, spool_folder
+from zrun.watch.rank.context import RankContext, spool_file, spool_folder
 from zrun.watch.steps.read_listener import PassRecord
 
 _STACK_HEADING: Final = "Fatal Python error"
@@ -42,8 +42,11 @@ class DeadWorkers:
         """Given an iterator and its pass, returns a DescribeRead. It is set only if the job replaces bad samples."""
         self._rank = rank
         self._passes: weakref.WeakKeyDictionary[Any, PassRecord] = weakref.WeakKeyDictionary()
-        folder = spool_folder()
-        self._stacks_file = None if folder is None else folder / f"rank-{rank.rank}.loader-crashes"
+        self._locate_stacks_file()
+        rank.join_listeners.append(self._locate_stacks_file)
+
+    def _locate_stacks_file(self) -> None:
+        self._stacks_file = spool_file(self._rank, "loader-crashes") if spool_folder() else None
 
     def follow(self, iterator: Any, record: PassRecord) -> None:
         """Remember the iterator at the first request of a pass, if it has workers. `record` will have their indices."""

@@ -81,6 +81,9 @@ class RankContext:
     step_listeners: list[Callable[[int], None]] = field(default_factory=list)
     """Called on the training thread with each completed step. What they raise reaches the script. One may remove
     itself."""
+    join_listeners: list[Callable[[], object]] = field(default_factory=list)
+    """Called if this process, a task of srun, joins the other tasks' job at its first process group. Its rank, the
+    world size and the job's folders have then changed, so whatever has stored one of them must read it again."""
 
     # The script's errors and its end
     script_caller: CodeType | None = None
@@ -401,6 +404,11 @@ def spool_folder() -> Path | None:
     return Path(folder) if folder else None
 
 
+def spool_file(rank: RankContext, suffix: str) -> Path:
+    """Return one of the rank's files in the spool directory. Call it only under an agent."""
+    return Path(spool_folder() or "", f"rank-{rank.rank}.{suffix}")
+
+
 def arm() -> tuple[RankContext, Path | None]:
     """Map the heartbeat and open the event file. The bootstrap calls this once.
 
@@ -420,11 +428,17 @@ def arm() -> tuple[RankContext, Path | None]:
         rank.heartbeat = HeartbeatWriter(path)
         env.put(env.HEARTBEAT, str(path))
     if folder:
-        wake = wake_path(Path(shm_dir)) if shm_dir else None
-        rank.event_writer = RankEventWriter(folder / f"rank-{rank.rank}.notes", wake)
-        is_in_run_dir = folder == Path(env.get(env.ATTEMPT_DIR))  # the node has no local folder for its spools
-        rank.batch_record = RecordWriter(folder, rank.rank, may_stall=is_in_run_dir)
+        open_writers(rank, folder)
     return rank, folder
+
+
+def open_writers(rank: RankContext, folder: Path) -> None:
+    """Open the rank's files for events and batches in the spool directory. Raises OSError."""
+    shm_dir = env.get(env.SHM_DIR)
+    wake = wake_path(Path(shm_dir)) if shm_dir else None
+    rank.event_writer = RankEventWriter(folder / f"rank-{rank.rank}.notes", wake)
+    is_in_run_dir = folder == Path(env.get(env.ATTEMPT_DIR))  # the node has no local folder for its spools
+    rank.batch_record = RecordWriter(folder, rank.rank, may_stall=is_in_run_dir)
 
 
 @contextlib.contextmanager

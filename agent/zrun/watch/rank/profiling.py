@@ -53,6 +53,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     os.register_at_fork(after_in_child=profiler.after_fork)
     rank.step_listeners.append(profiler.end_step)
     rank.pollers.append(profiler.poll)
+    rank.join_listeners.append(lambda: profiler.move_to(Path(env.get(env.SPOOL_DIR))))
 
 
 def _peak_bytes() -> int:
@@ -101,6 +102,9 @@ class Profiler:
         # `hide_from_compiler` keeps torch.compile from tracing these functions.
         self._advance_hidden = dynamo.hide_from_compiler(self._guard.wrap(self._advance))
         self._end_hidden = dynamo.hide_from_compiler(self._guard.wrap(self._end))
+
+    def move_to(self, folder: Path) -> None:
+        self._folder = folder
 
     def end_step(self, _step: int) -> None:
         heartbeat = self._rank.heartbeat

@@ -35,8 +35,8 @@ class ScriptKinds:
         self._kinds = Script(0)
         """The flags of the kinds that `add` has named so far."""
         self._steps = 0
-        self._is_done = rank.rank != 0 or not rank.settings.limited_fields
-        """No warning is left to give. Only rank 0 warns, and only if the job sets such fields."""
+        self._is_done = not rank.settings.limited_fields
+        """No warning is left to give."""
 
     def watch(self) -> None:
         """Begin to count the steps. Call this before the script is loaded."""
@@ -58,6 +58,7 @@ class ScriptKinds:
     def warn(self) -> None:
         """Warn of the fields that have no effect on the kinds found so far, unless that was done."""
         rank = self._rank
+        self._is_done |= rank.rank != 0  # only rank 0 warns
         if self._is_done or rank.is_forked_child:  # a forked child, such as a loader worker, leaves it to the rank
             return
         # This rank runs a command that has only launched trainings. Those are jobs of their own, and warn themselves.

@@ -57,7 +57,7 @@ class StackDumper:
 
     def __init__(self, path: Path) -> None:
         # A raw descriptor, because a file object would close it when garbage collected.
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        self._descriptor = _open_for_appending(path)
         faulthandler.enable(self._descriptor, all_threads=True)
         faulthandler.unregister(STUCK_SIGNAL)  # a forked rank has the script's registration
         # At shutdown, faulthandler restores the previous action. The default one would let a late signal kill the rank.
@@ -65,6 +65,12 @@ class StackDumper:
         faulthandler.register(STUCK_SIGNAL, self._descriptor, all_threads=False, chain=False)
         self._is_dump_requested = False
         self._written_at = -math.inf
+
+    def move_to(self, path: Path) -> None:
+        """Append to another file from now on. faulthandler knows the descriptor, which therefore keeps its number."""
+        descriptor = _open_for_appending(path)
+        os.dup2(descriptor, self._descriptor, inheritable=False)
+        os.close(descriptor)
 
     def arm(self) -> None:
         """Install the handler for DUMP_SIGNAL.
@@ -91,6 +97,10 @@ class StackDumper:
         self._written_at = time.monotonic()
         self._is_dump_requested = False
         _write(self._descriptor, "\n".join(_format_threads(threading.get_ident())))
+
+
+def _open_for_appending(path: Path) -> int:
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 
 def serve_in_worker() -> None:

@@ -165,6 +165,11 @@ class ImportRecorder:
         self._writing = threading.Lock()
         self._record = Guard("import tracking", rank.warn).wrap(self._record_import)
         sys.meta_path.insert(0, self)
+        rank.join_listeners.append(self._follow_join)
+
+    def _follow_join(self) -> None:
+        self._path = Path(env.get(env.ATTEMPT_DIR)).with_name(self._path.name)
+        self._written_count = 0
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> None:
         if not self._done:

@@ -61,6 +61,12 @@ class TimeKeeper:
         self._earlier_reads_s = 0.0
         """What the reads had been charged when the previous step ended."""
 
+    def move_to(self, block: mmap.mmap, rank: int) -> None:
+        """Continue in another job's block. What was known of the waits for other ranks does not hold there."""
+        self._block = block
+        self._rank = rank
+        self.measured_wait_flags &= ~SEES_WAITS
+
     def mark(self) -> float:
         return time.monotonic() - self._charged_s
 

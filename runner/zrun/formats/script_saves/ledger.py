@@ -39,6 +39,11 @@ class Ledger:
         """Whether no entry is waiting."""
         return not self._unwritten
 
+    def move_to(self, node_dir: Path, rank: int) -> None:
+        """Continue as another rank, in another job."""
+        self.node_dir = node_dir
+        self.rank = rank
+
     def append(self, event: str, **fields: Any) -> None:
         entry = {"event": event, "attempt": self.attempt, "rank": self.rank, **fields}
         for listener in self.listeners:

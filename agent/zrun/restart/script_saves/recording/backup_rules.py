@@ -47,7 +47,7 @@ class BackupRules:
         self._backups = backups
         self._removed = removed
         """Remembers the saves that the set-up has deleted."""
-        self._last_healthy = LastHealthySave(rank, backups.folder)
+        self._last_healthy = LastHealthySave(rank, backups)
 
     def keep_earlier(self, path: Path, root: Path, *, in_place: bool) -> None:
         """Back up an earlier attempt's file that is about to be lost, and drop it from `_earlier`.

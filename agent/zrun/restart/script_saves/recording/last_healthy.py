@@ -9,6 +9,7 @@ from typing import Final
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
+from zrun.restart.script_saves.recording.backups import Backups
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 
@@ -55,9 +56,9 @@ class LastHealthySave:
     destroyed.
     """
 
-    def __init__(self, rank: RankContext, backup_dir: Path) -> None:
+    def __init__(self, rank: RankContext, backups: Backups) -> None:
         self._rank = rank
-        self._backup_dir = backup_dir
+        self._backups = backups
         self._choices: dict[int, _Choice] = {}
         """The choices so far, by the first step with a bad loss."""
 
@@ -87,7 +88,7 @@ class LastHealthySave:
 
         # `keep` tries these folders and these ways of keeping a file in turn. `in_place` says that the script is about
         # to write into the file, which would change a hard link to it too.
-        places = kept_files.places(self._backup_dir, Path(f"before-step-{bad_step}"), root.parent)
+        places = kept_files.places(self._backups.folder, Path(f"before-step-{bad_step}"), root.parent)
         means = kept_files.means_against(in_place=in_place)
         try:
             for path in filter(Path.is_file, paths_to_preserve):
