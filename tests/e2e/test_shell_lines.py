@@ -74,6 +74,7 @@ def test_a_training_line_resumes_and_the_lines_around_it_run_again(folder):
     (folder.folder / "hold-score").unlink()
     assert folder.ends(*words).count("passing over this launch") == 1
     assert folder.take_stages() == ["prepare", "score"]
+    assert "zrun: warning" not in folder.output()
     assert run_names(folder) == ["run-fit"]
 
 
@@ -92,14 +93,14 @@ def test_a_line_without_a_step_runs_once_and_keeps_its_status(folder):
 def test_a_later_line_still_becomes_a_rank_and_is_restarted(folder):
     folder.write("stage.py", UNUSED_IMPORT + takeover.STAGE)
     group = "torch.distributed.init_process_group('gloo', store=torch.distributed.HashStore(), rank=0, world_size=1)"
-    kill = "if os.environ['ZRUN_ATTEMPT'] == '1':\n    os.kill(os.getpid(), 9)"
-    folder.write("loop.py", f"import torch\n{group}\n{PLAIN}\n{kill}")
+    crash = "if os.environ['ZRUN_ATTEMPT'] == '1':\n    1 / 0"
+    folder.write("loop.py", f"import torch\n{group}\n{PLAIN}\n{crash}")
     folder.write("run.sh", "set -e\npython stage.py prepare\npython loop.py\necho done >> stages")
     assert "does not watch" not in folder.ends("bash", "run.sh")
     assert folder.stages == ["prepare", "prepare", "done"]
 
 
-def test_a_plain_loop_gets_one_warning_whose_remedy_works(folder):
+def test_a_plain_loop_gets_one_warning_unless_it_has_a_zrun_of_its_own(folder):
     folder.write("loop.py", PLAIN)
     folder.write("watched.py", PLAIN)
     folder.write("run.sh", "set -e\npython loop.py 1\npython loop.py 2\nzrun python watched.py\n")

@@ -68,6 +68,7 @@ def command_context(spec: JobSpec, runs: Path, typed_env: Mapping[str, str]) -> 
         typed_variables=env.fingerprints(typed_env),
         fields={name: fields[name] for name in INHERITED_FIELDS},
         options=dict(spec.torchrun.options) if spec.torchrun else {},
+        is_stage=spec.is_stage,
     )
 
 

@@ -5,6 +5,7 @@ the user has set and that apply only to some kinds (core/field_effects.py).
 """
 
 import sys
+from contextlib import suppress
 from typing import Final
 
 from zrun.core.field_effects import Script, find_warnings
@@ -64,6 +65,10 @@ class ScriptKinds:
         # This rank runs a command that has only launched trainings. Those are jobs of their own, and warn themselves.
         if not self._steps and rank.command is not None and rank.command.has_launched():
             return
+        # A line that only prepares data inherits the fields that are meant for the command's training.
+        with suppress(OSError):  # the script may have deleted the command's folder
+            if not (self._steps or self._kinds) and rank.command is not None and rank.command.context().is_stage:
+                return
         self._is_done = True
 
         if self._kinds:

@@ -51,5 +51,5 @@ def _on_first_step(hooks: Patches, _optimizer: object) -> None:
         patches.warn_once(
             _FEATURE,
             f"{script} is training, but zrun does not watch, save or restart it; "
-            "put `zrun` directly in front of the command that starts it, as in `zrun python train.py`",
+            "move `zrun` to the line that starts it, as in `zrun python train.py`",
         )

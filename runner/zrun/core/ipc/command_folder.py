@@ -67,6 +67,7 @@ class CommandContext:
             first may launch. This copy ends with status 0 when it reaches a launcher.
         slurm_step: The host's SLURM_STEP_ID. A process with another value was started by an srun in the command.
         launch_warning: A warning for a launch to print, about settings of the host's job that do not apply to it.
+        is_stage: The command is itself a line of another command, and may not be meant to train.
 
     """
 
@@ -86,6 +87,7 @@ class CommandContext:
     host_pid: int = 0
     slurm_step: str = ""
     launch_warning: str = ""
+    is_stage: bool = False
 
     @property
     def disable_hooks(self) -> list[str]:
