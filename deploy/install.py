@@ -26,6 +26,8 @@ ROOT = Path(__file__).resolve().parent.parent
 VENV = ROOT / ".venv"
 CONSTRAINTS = ROOT / "deploy" / "constraints.txt"
 NEEDED_BYTES = 3 << 30
+NEWEST_PYTHON = (3, 14)
+"""The newest one for which the torch in constraints.txt has a wheel."""
 
 
 def say(text: str) -> None:
@@ -82,6 +84,13 @@ def importable_torch() -> str | None:
     version = done.stdout.strip()
     found = re.match(r"(\d+)\.(\d+)", version)
     return version if found and (int(found[1]), int(found[2])) >= (2, 6) else None
+
+
+def is_usable_python() -> bool:
+    """Whether this python can run zrun, and either can get the tested torch or does not need to."""
+    if sys.version_info < (3, 11):
+        return False
+    return sys.version_info[:2] <= NEWEST_PYTHON or (VENV / ".zrun-ready").exists() or importable_torch() is not None
 
 
 def pip(*arguments: str, quiet: bool = True) -> subprocess.CompletedProcess[str]:
@@ -163,7 +172,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--extras", default="", help="an extra of pyproject.toml, for example test")
     parser.add_argument("--no-compile", action="store_true", help="compile modules when they are first imported")
+    parser.add_argument("--check", action="store_true", help="only tell by the exit code whether this python will do")
     options = parser.parse_args()
+    if options.check:
+        raise SystemExit(0 if is_usable_python() else 1)
     extras = options.extras
     check_machine()
     stamp = VENV / (f".zrun-ready-{extras}" if extras else ".zrun-ready")

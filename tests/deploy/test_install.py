@@ -1,8 +1,11 @@
 """The installer reuses an existing torch. Nothing is downloaded."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 _MADE = """
@@ -15,6 +18,29 @@ found = install.importable_torch()
 install.make_venv(system_torch=found is not None)
 print(found)
 """
+
+
+@pytest.mark.parametrize(("has_torch", "chosen"), [(False, "3.12"), (True, "3.15")])
+def test_a_python_is_chosen_for_which_there_is_a_torch(tmp_path: Path, has_torch: bool, chosen: str) -> None:
+    shutil.copy(ROOT / "zrun", tmp_path)
+    for name, minor in (("python3", 15), ("python3.12", 12)):
+        # It runs the real check as that version, and prints its version in place of an installation.
+        (tmp_path / name).write_text(f"""#!{sys.executable}
+import sys
+sys.path.insert(0, "{ROOT / "deploy"}")
+import install
+if "--check" not in sys.argv:
+    sys.exit("3.{minor}")
+sys.version_info = (3, {minor}, 0)
+install.VENV = install.Path("{tmp_path / ".venv"}")
+install.importable_torch = lambda: "2.16.0" if {has_torch} else None
+del sys.argv[0]
+install.main()
+""")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "dirname").symlink_to("/usr/bin/dirname")
+    done = subprocess.run([tmp_path / "zrun"], env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+    assert done.stderr.strip() == chosen
 
 
 def test_the_torch_of_an_active_environment_is_used_and_not_fetched_again(tmp_path: Path) -> None:
