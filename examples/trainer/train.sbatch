@@ -4,7 +4,7 @@
 #SBATCH --requeue --open-mode=append
 
 export MASTER_ADDR=$(hostname)
-export SLURM_KILL_BAD_EXIT=0
+export SLURM_KILL_BAD_EXIT=0 SLURM_OOM_KILL_STEP=0
 export ZRUN_EXIT_DIR=$(mktemp -d "$PWD/.zrun-exit-XXXXXX")
 trap 'cancelled=yes' TERM
 

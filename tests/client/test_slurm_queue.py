@@ -48,6 +48,7 @@ def shown_state():
         ("PREEMPTED", "RUNNING", 0, "PENDING"),
         ("PREEMPTED", "COMPLETING", 1, "PENDING"),
         ("PREEMPTED", "REQUEUE_HOLD", 1, "PENDING"),
+        ("PREEMPTED", "EXPEDITING", 1, "PENDING"),
         ("PREEMPTED", "CONFIGURING", 1, "PENDING"),
         ("PREEMPTED", "TIMEOUT", 0, "PREEMPTED"),
         ("PREEMPTED", None, 0, "UNKNOWN"),

@@ -25,7 +25,9 @@ from zrun.core.resume_point import ResumeKind
 from zrun.core.states import FINAL, JobState, exit_code_of
 from zrun.decisions.views.decoding import StatusView, decode_status
 
-_IN_QUEUE: Final = frozenset({"PENDING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT"})
+_IN_QUEUE: Final = frozenset(
+    {"PENDING", "EXPEDITING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD", "SPECIAL_EXIT"}
+)
 
 
 class Phase(Enum):

@@ -90,6 +90,9 @@ def prepare_srun() -> None:
         env.drop(name)
     env.put("SLURM_NTASKS_PER_NODE", "1")
     env.put("SLURM_EXPORT_ENV", "ALL")
+    # With a site's OOMKillStep, one rank's OOM kill would end all agents. Before Slurm 24.11, srun refuses the option
+    # --oom-kill-step, but ignores this variable: https://github.com/SchedMD/slurm/blob/master/src/srun/opt.c
+    env.put("SLURM_OOM_KILL_STEP", "0")
     env.put("SLURM_OVERLAP", "1")  # we may be in a step ourselves, such as `srun --pty bash`
 
 
