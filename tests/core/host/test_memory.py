@@ -44,6 +44,20 @@ def test_cgroup_v1_limits_apply(proc: Path, tmp_path: Path) -> None:
     assert free_memory(proc, tmp_path / "groups") == 0
 
 
+def test_the_memory_of_gpus_that_are_numa_nodes_is_no_room(proc, tmp_path, monkeypatch):
+    nodes = tmp_path / "nodes"
+    monkeypatch.setattr("zrun.core.host.memory._NUMA_NODES", nodes)
+    put(nodes, has_cpu="0", has_memory="0-1")
+    sizes = {"MemTotal": 4500, "MemFree": 1000, "Active(file)": 200, "Inactive(file)": 30, "SReclaimable": 4}
+    for number, cpus in enumerate(("0-71", "")):
+        meminfo = "\n".join(f"Node {number} {name}:   {size} kB" for name, size in sizes.items())
+        put(nodes / f"node{number}", cpulist=cpus, meminfo=meminfo)
+    assert read_memory(proc, tmp_path) == (4000 << 10, 9000 << 10)
+
+    put(proc / "driver" / "nvidia")
+    assert read_memory(proc, tmp_path) == (1234 << 10, 4500 << 10)
+
+
 def test_an_unreadable_limit_is_ignored(tmp_path: Path) -> None:
     assert free_memory(tmp_path, tmp_path) == 1 << 62
     (tmp_path / "meminfo").write_text("MemAvailable:\n")

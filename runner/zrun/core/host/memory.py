@@ -1,5 +1,6 @@
 """Measures the memory and CPU time that the machine, cgroups v1 and v2, and Slurm leave to this process."""
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +10,8 @@ from zrun.core import env
 from zrun.core.host.procfs import PROC, read_number, read_or_empty
 
 _CGROUPS: Final = Path("/sys/fs/cgroup")
+_NUMA_NODES: Final = Path("/sys/devices/system/node")
+_NODE_SIZE: Final = re.compile(r"(\S+): *(\d+) kB")
 _V1: Final = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
 _V2: Final = ("memory.max", "memory.current", "")
 """For each version of cgroups: the files with the limit and the usage, and the prefix of the keys in memory.stat."""
@@ -27,7 +30,8 @@ class Memory(NamedTuple):
 def read_memory(proc: Path = PROC, cgroups: Path = _CGROUPS, *, pid: int | str = "self") -> Memory:
     """Return the memory under the tightest limit. Both numbers are very large if no limit is known."""
     # Tuples are compared by their first field, so the tightest limit is the one with the least free memory.
-    return min([Memory(_UNLIMITED, _UNLIMITED), *_read_machine(proc), *_read_cgroups(proc, cgroups, pid)])
+    limits = [*_read_machine(proc), *_read_cpu_nodes(proc), *_read_cgroups(proc, cgroups, pid)]
+    return min([Memory(_UNLIMITED, _UNLIMITED), *limits])
 
 
 def free_memory(proc: Path = PROC, cgroups: Path = _CGROUPS) -> int:
@@ -96,6 +100,30 @@ def _read_machine(proc: Path) -> Iterator[Memory]:
         yield Memory(sizes["MemAvailable:"], sizes.get("MemTotal:", sizes["MemAvailable:"]))
     except (OSError, KeyError, ValueError, IndexError):
         return  # unknown; the kernel will reject an allocation that is too large
+
+
+def _read_cpu_nodes(proc: Path) -> Iterator[Memory]:
+    """Yield the memory of the NUMA nodes that have CPUs, if other nodes may hold the memory of GPUs.
+
+    On GH200 and GB200, /proc/meminfo includes the GPUs' memory, so a snapshot would take room from the training.
+    See https://github.com/NVIDIA/TensorRT-LLM/pull/9166.
+    """
+    with suppress(OSError, KeyError, ValueError):
+        if not (proc / "driver/nvidia").exists():
+            return
+        if (_NUMA_NODES / "has_memory").read_text() == (_NUMA_NODES / "has_cpu").read_text():
+            return
+
+        free = total = 0
+        for node in _NUMA_NODES.glob("node[0-9]*"):
+            if (node / "cpulist").read_text().strip():
+                # A line is `Node 0 MemFree: 1024 kB`. There is no MemAvailable, so add what the kernel can free.
+                lines = _NODE_SIZE.findall((node / "meminfo").read_text())
+                sizes = {name: int(kibibytes) << 10 for name, kibibytes in lines}
+                free += sum(sizes[name] for name in ("MemFree", "Active(file)", "Inactive(file)", "SReclaimable"))
+                total += sizes["MemTotal"]
+        if total:
+            yield Memory(free, total)
 
 
 def _read_cgroups(proc: Path, cgroups: Path, pid: int | str) -> Iterator[Memory]:
