@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.procfs import read_or_empty
+from zrun.core.host.procfs import PROC, read_or_empty
 
 MOUNTS: Final = Path("/proc/self/mounts")
 LOCAL: Final = frozenset(
@@ -39,6 +39,9 @@ LOCAL: Final = frozenset(
     }
 )
 """Any other type counts as a network file system: that is slower on a local disk, but the reverse is unsafe."""
+_LAYERED: Final = ("overlay", "aufs", "fuse.fuse-overlayfs")
+_ALL_USERS: Final = ["0", "0", "4294967295"]
+"""The uid_map of the host's own user namespace."""
 
 
 def kind_of(folder: Path) -> str:
@@ -59,6 +62,24 @@ def kind_of(folder: Path) -> str:
 def is_network(folder: Path) -> bool:
     kind = kind_of(folder)
     return bool(kind) and kind not in LOCAL
+
+
+def is_on_container_root(folder: Path, proc: Path = PROC) -> bool:
+    """Whether the folder is on a container's own root file system, and so on none of its volumes."""
+    real = folder.resolve()
+    is_layered = is_subfolder = False
+    for line in read_or_empty(proc / "self/mountinfo").splitlines():
+        source_folder, mount_point = line.split()[3:5]
+        if mount_point == "/":
+            is_layered = line.partition(" - ")[2].partition(" ")[0] in _LAYERED
+            is_subfolder = source_folder != "/"
+        elif real.is_relative_to(mount_point.replace(r"\040", " ")):
+            return False
+
+    # enroot, which pyxis uses, unpacks the image into a folder, and makes that the root of a new user namespace.
+    # A folder alone shows nothing, since a host's root may be a subvolume of btrfs.
+    has_user_namespace = read_or_empty(proc / "self/uid_map").split() not in ([], _ALL_USERS)
+    return is_layered or (is_subfolder and has_user_namespace)
 
 
 def free_bytes(path: Path) -> int:

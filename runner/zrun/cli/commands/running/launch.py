@@ -43,7 +43,7 @@ from zrun.core.states import JobState
 from zrun.core.strings.secret_references import replace_secrets_with_references, resolve_secret_references
 from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
 from zrun.formats import other_runs
-from zrun.launch import command_record, runs, slurm_runs
+from zrun.launch import command_record, lost_runs, runs, slurm_runs
 from zrun.launch.job_file import JobFile
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched, is_needless_stage
@@ -204,6 +204,8 @@ def launch(
 
     spec = inherited.inherit_non_utf8(spec)
     _warn_of_settings(spec)
+    if on != "kubernetes" and not address:  # a cluster keeps its runs itself
+        warn_of_lost_runs(runs_dir, is_chosen=run_dir is not None)
     job_file = JobFile(runs_dir, spec, allocation, fresh=fresh, resume=resume, additions=additions)
     # Keep the file's text, without secrets, for `_find_earlier_text` after a requeue.
     if allocation is not None and not stdin:
@@ -349,6 +351,11 @@ def choose_runs_folder(project: Path, run_dir: Path | None) -> Path:
     elif notice := sharing_notice(folder):
         console.say(f"zrun: {notice}")
     return folder
+
+
+def warn_of_lost_runs(runs_dir: Path, *, is_chosen: bool) -> None:
+    for warning in lost_runs.find_warnings(runs_dir, is_chosen=is_chosen):
+        console.say(f"zrun: warning: {warning}", "yellow")
 
 
 def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> int:

@@ -22,7 +22,7 @@ import click
 import msgspec
 
 from zrun.cli.commands.running import child_command, in_front, torchrun_form
-from zrun.cli.commands.running.launch import choose_runs_folder
+from zrun.cli.commands.running.launch import choose_runs_folder, warn_of_lost_runs
 from zrun.cli.launcher import descriptors
 from zrun.cli.output import console
 from zrun.core import env
@@ -136,6 +136,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         return Exit.DONE
 
     runs_dir = choose_runs_folder(Path.cwd(), Path(options["run-dir"]) if "run-dir" in options else None)
+    warn_of_lost_runs(runs_dir, is_chosen="run-dir" in options)
     allowed_changes = [value for name, value in pairs if name == "allow-changed"]
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed_changes)
     if form is Form.LAUNCHER:
