@@ -110,7 +110,7 @@ def main() -> None:
 
 def start() -> torch.device:
     """Initialize the process group and return this rank's device."""
-    if torch.cuda.is_available():
+    if torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
     else:

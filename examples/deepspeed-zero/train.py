@@ -1,9 +1,9 @@
 """Trains a small next-byte model on the Python language reference with DeepSpeed ZeRO."""
 
 import argparse
+import os
 from pydoc_data.topics import topics
 
-import deepspeed
 import torch
 from torch import nn
 
@@ -18,7 +18,12 @@ def main():
     parser.add_argument("--steps", type=int, default=200)
     args = parser.parse_args()
 
-    if not torch.cuda.is_available():
+    use_gpus = torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    if not use_gpus:
+        os.environ["DS_ACCELERATOR"] = "cpu"
+    import deepspeed  # it reads that variable at its import
+
+    if not use_gpus:
         deepspeed.ops.__compatible_ops__ = {}  # use gloo instead of compiling DeepSpeed's CPU collectives
     deepspeed.init_distributed()
 

@@ -53,7 +53,7 @@ def evaluate(model: torch.nn.Module, tokens: torch.Tensor) -> float:
 def main() -> None:
     args = parse_args()
     device = torch.device("cpu")
-    if torch.cuda.is_available():
+    if torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
         torch.use_deterministic_algorithms(True)
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))

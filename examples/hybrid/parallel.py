@@ -19,8 +19,8 @@ STRATEGIES = ("ddp", "zero1", "zero2", "zero3", "hsdp")
 
 
 def start() -> torch.device:
-    """Initialize the process group and return this rank's device."""
-    if torch.cuda.is_available():
+    """Initialize the process group and return this rank's device, which is a GPU if each rank can have one."""
+    if torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
     else:

@@ -25,7 +25,7 @@ def main() -> None:
     optimizer = optimizer_for(model, args.strategy, args.lr)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: lr_factor(step, args.warmup, args.steps))
     autocast, scaler = precision(args, device)
-    log(describe(model, args.strategy, b"".join(documents), held_out_text))
+    log(describe(model, args.strategy, b"".join(documents), held_out_text) + f"\ntraining on {device.type}")
 
     with Session(model=model, optimizer=optimizer, scheduler=scheduler, scaler=scaler, data=loader) as run:
         for batch in run.steps(total=args.steps):
