@@ -1,4 +1,4 @@
-"""Words the advice on resuming a job that was started with a torchrun-style command.
+"""Words the advice on resuming a job, above all one that was started with a torchrun-style command.
 
 zrun's hints usually suggest `zrun resume`. For such a job, that would start only one of its nodes, and outside the
 scheduler that ran the command. So `for_torchrun_form` rewrites a hint to say "run the same command", and `spell_out`
@@ -6,6 +6,7 @@ can then add that command in full.
 """
 
 import re
+import shlex
 from typing import Final
 
 OBSERVED: Final = "continue it as you would without zrun, which does not resume a run that it only observed"
@@ -53,3 +54,16 @@ def spell_out(hint: str, typed: str) -> str:
         start = "zrun run" if typed.startswith("zrun run ") else "zrun"
         advice = f"run the same command with --resume: `{start} {match['added']}{typed.removeprefix(start)}`"
     return hint[: match.start()] + advice + hint[match.end() :]
+
+
+def advise_on_unused_save(example: str, *, has_restart_args: bool, is_command: bool) -> str:
+    """Say what makes a script resume from its save. `example` is zrun's guess at `restart.args`, if it has one."""
+    setting = "--restart-args=" if is_command else "restart.args: "
+    if has_restart_args:
+        return f"Check that {setting.rstrip(':= ')} makes the script load its checkpoint."
+    if example:
+        return f"If the script needs an option to resume, name it, as in {setting}{shlex.quote(example)}."
+    return (
+        "zrun has found no resume option. If the script has no code for resuming, add a Session; "
+        "if it has, see docs/reference/other-scripts.md."
+    )

@@ -320,7 +320,7 @@ def test_a_resume_is_offered_only_if_there_is_something_to_resume(work, capsys):
     play = Playbook(spec_of(torchrun=Torchrun(), restart=Restart(max_restarts=0)))
     play.given(submitted(play.spec), heard("a"), heard("a", "running", 1), *([started(1), work] if work else []))
     advice = render(fails(play, 1, raised(1, step=0)), capsys)["verdict"].splitlines()[-1]
-    assert ("run the same command" in advice, "--resume" in advice) == (True, work is not None)
+    assert ("run the same command" in advice, "--resume" in advice) == (True, work == committed(1, 0))
 
 
 @pytest.mark.parametrize("torchrun", [Torchrun(), None])

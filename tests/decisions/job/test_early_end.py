@@ -20,7 +20,7 @@ def final_reason(play, step):
 
 def test_the_verdict_names_both_steps():
     reason = final_reason(goes_on(killed_after_step_55(), 2, resumed=30), 40)
-    assert "warning: the job had reached step 55, but attempt 2 ended at step 40" in reason
+    assert "warning: the job had passed step 55, but attempt 2 ended at step 40" in reason
 
 
 @pytest.mark.parametrize(("resumed", "step"), [(30, 55), (30, 130), (0, 40)], ids=["same", "beyond", "unseen-resume"])

@@ -14,6 +14,7 @@ from typing import Any
 from zrun.core import env
 from zrun.core.host.file_system import is_network
 from zrun.core.ipc.events import has_spawned_group
+from zrun.core.resume_advice import advise_on_unused_save
 from zrun.core.storage import reads
 from zrun.formats.script_saves import history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
@@ -174,8 +175,9 @@ class Handover:
         """What the user can do about a script that has not resumed."""
         if self._rank.settings.resume == "never":
             return "zrun passes the script no checkpoint, because checkpoint.resume is never."
+        is_command = self._rank.settings.torchrun_form
         if self._rank.settings.restart_args:
-            return "Check that restart.args makes the script load its checkpoint."
+            return advise_on_unused_save("", has_restart_args=True, is_command=is_command)
         if self._uses_framework():
             return (
                 "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
@@ -186,11 +188,7 @@ class Handover:
         # Asking for arguments is of no use if the script has refused the export, or shows no option that might load it.
         if self._is_export_refused() or (is_export and not self.suggested_restart_args):
             return "That save holds no optimizer state. Have the script save and load all that it needs to resume."
-        setting = "--restart-args=" if self._rank.settings.torchrun_form else "restart.args: "
-        example = self.suggest_arguments()
-        if not example:
-            return f"Tell zrun how the script resumes, with {setting.rstrip(':= ')}."
-        return f"Tell zrun how the script resumes, for example with {setting}{shlex.quote(example)}."
+        return advise_on_unused_save(self.suggest_arguments(), has_restart_args=False, is_command=is_command)
 
     # The script's workers
 

@@ -151,12 +151,14 @@ class LaunchWatch:
             requested_status = folder.requested_exit_status()
             if requested_status is None:
                 self._record_status(exit_code_of(error) if error else 0)
-                self._advise_after_failure()
+                self._advise_on_finished(processes.KEEP_FINISHED)
                 return
 
             self._is_ending = True
             processes.end_command(signal.SIGTERM)
             self._record_status(requested_status)
+            if requested_status in {Exit.STOPPED, Exit.TIMED_OUT}:
+                self._advise_on_finished(processes.KEEP_AFTER_STOP)
             if requested_status != _SPARE_COPY:
                 self._await_end_request()
                 raise EndedByAgent from None
@@ -173,10 +175,10 @@ class LaunchWatch:
             if not trains_itself(self._rank):
                 Path(env.get(env.RUN_DIR), OUTCOME_FILE).write_text(str(int(self._status)))
 
-    def _advise_after_failure(self) -> None:
-        """If the command has failed after a launch had finished, say how to keep that launch's result."""
+    def _advise_on_finished(self, advice: str) -> None:
+        """If the command has ended early after a launch had finished, say how to keep that launch's result."""
         if self._status and self._folder.notes("trained") and not self._folder.context().is_job_file:
-            self._rank.say(processes.KEEP_FINISHED)
+            self._rank.say(advice)
 
     def _await_end_request(self) -> None:
         """Have this job preempted too, unless it is ending already. An earlier exit would count as a crash."""

@@ -290,9 +290,9 @@ class Viewer:
         """Print what is new in the status: first the job's state, then notices, failed ranks' output and progress."""
         self._state_lines.show(status, now)
         for text in collect_notices(status):
-            self._display.say_once(text)
+            self._display.say_once(self._resume_notice.without_repeated_advice(text, status))
         if resume_notice := self._resume_notice.update(status, now):
-            self._display.message(resume_notice)
+            self._display.message(self._resume_notice.without_repeated_advice(resume_notice, status))
         if self._display.rank_lines is not None:
             for line in self._display.rank_lines.tail_failed_ranks(status["incidents"]):
                 self._display.show_line(line, "red")

@@ -33,6 +33,17 @@ class ResumeNotice:
         self._latest_kind: tuple[object, ...] | None = None
         self._latest_kind_since = 0.0
         self._shown_reread_s = 0
+        self._first_text_by_advice: dict[str, str] = {}
+
+    def without_repeated_advice(self, text: str, status: JobStatus) -> str:
+        """Leave a resume point's advice only in the first message that has it, be that a risk or a line from here."""
+        point = status["resume_point"]
+        if point is not None and point["advice"] and point["advice"] in text:
+            self._first_text_by_advice.setdefault(point["advice"], text)
+        for advice, first_text in self._first_text_by_advice.items():
+            if text != first_text:
+                text = text.replace(f" {advice}", "")
+        return text
 
     def update(self, status: JobStatus, now: float) -> str | None:
         """Return the line to print for this status, if one is due."""

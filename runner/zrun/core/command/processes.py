@@ -29,6 +29,7 @@ from zrun.core.strings.redact import Redactor
 
 # Two messages that the host may print when the command has ended.
 NO_LAUNCH: Final = "the command reached no launcher that zrun took over, so zrun saw no steps and saved nothing"
+KEEP_AFTER_STOP: Final = "a launch had finished before the stop; with `zrun --resume` the command passes that over"
 KEEP_FINISHED: Final = "the command has failed after a launch had finished; with `zrun --resume` it passes that over"
 
 GRACE_S: Final = 120.0

@@ -212,7 +212,7 @@ def _describe_early_end(job: Job, current: AttemptRecord) -> list[str]:
 
     if final_step >= current.best_before:
         return []
-    passed = f"the job had reached step {current.best_before}, but attempt {current.number} {ending}"
+    passed = f"the job had passed step {current.best_before}, but attempt {current.number} {ending}"
     return [f"warning: {passed}, so the training may be incomplete: check how the script counts steps after a resume"]
 
 

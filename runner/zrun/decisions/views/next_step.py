@@ -4,8 +4,6 @@ Hints are written for a job file, and so say `zrun resume JOB`. A job that was t
 and is continued by repeating that command. `for_torchrun_form` rewrites a hint accordingly.
 """
 
-from typing import Final
-
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
@@ -14,8 +12,6 @@ from zrun.decisions.job.state import Job
 from zrun.decisions.views.checkpoints import saved_view
 from zrun.decisions.views.resuming import describe_point
 from zrun.spec.job import Checkpoint, JobSpec
-
-_TELL_HOW: Final = "the script would start over: tell zrun how it resumes with {setting}, then run `zrun resume {job}`"
 
 
 def next_step(job: Job) -> str | None:
@@ -36,17 +32,13 @@ def next_step(job: Job) -> str | None:
     point = find_resume_point(job)
     # The script has a save, but its last restart did not load it.
     if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
-        return _advise_restart_args(job, job.spec)
+        # A failed job's verdict has the advice in its row `resume`.
+        remedy = "Make it load its checkpoint." if job.state is JobState.FAILED else point.advice
+        hint = f"the script would start over. {remedy} Then run `zrun resume {job.job}`"
+        return hint if job.spec.torchrun is None else for_torchrun_form(hint, job.job, job.spec.nodes_max)
     if job.spec.torchrun is not None:
         return _advise_command(job, job.spec, hint)
     return hint
-
-
-def _advise_restart_args(job: Job, spec: JobSpec) -> str:
-    """Advise on a job whose last restart has ignored the script's save, so that a plain resume would start over too."""
-    if spec.torchrun is None:
-        return _TELL_HOW.format(setting="restart.args", job=job.job)
-    return for_torchrun_form(_TELL_HOW.format(setting="--restart-args", job=job.job), job.job, spec.nodes_max)
 
 
 def _advise_command(job: Job, spec: JobSpec, hint: str | None) -> str:
@@ -54,9 +46,12 @@ def _advise_command(job: Job, spec: JobSpec, hint: str | None) -> str:
     if job.state is JobState.PREEMPTED and not spec.observe:
         return _advise_preempted_command(job, spec)
     # With nothing to resume from, the command can simply start over.
-    if job.state is JobState.FAILED and not hint and not _may_have_progress(job, spec):
+    if job.state is JobState.FAILED and not hint and not _may_have_saved(job, spec):
         return f"fix the cause, then {same_command(spec.nodes_max)}"
-    return for_torchrun_form(hint or "zrun resume", job.job, spec.nodes_max)
+    advice = for_torchrun_form(hint or "zrun resume", job.job, spec.nodes_max)
+    if _may_have_saved(job, spec):
+        return advice
+    return advice.replace(repeat_command(job.job, spec.nodes_max), same_command(spec.nodes_max))
 
 
 def _advise_preempted_command(job: Job, spec: JobSpec) -> str:
@@ -70,12 +65,13 @@ def _advise_preempted_command(job: Job, spec: JobSpec) -> str:
     return repeat_command(None, spec.nodes_max, remark)
 
 
-def _may_have_progress(job: Job, spec: JobSpec) -> bool:
-    """Whether the job has completed a step, or may have a save to resume from."""
+def _may_have_saved(job: Job, spec: JobSpec) -> bool:
+    """Whether the job may have a save to resume from."""
     has_own_directory = spec.checkpoint.dir != Checkpoint().dir  # it may hold saves from before this run
     if job.checkpoints or job.script_save or has_own_directory:
         return True
-    return any(attempt.highest_completed_step for attempt in job.attempts)
+    # An attempt may have loaded a save that was never reported, or have saved while no coordinator was running.
+    return any(attempt.resumed_step or attempt.end_unseen for attempt in job.attempts)
 
 
 def _failure_hint(job: Job) -> str | None:

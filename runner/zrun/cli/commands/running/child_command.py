@@ -170,6 +170,8 @@ def _explain_early_end(spec: JobSpec, folder: CommandFolder, end_code: int, chil
         remarks.append("the rest of the command was not run")
     if end_code == Exit.PREEMPTED and not _has_advised(folder):
         remarks.append("run the same command again to continue")
+    if end_code in {Exit.STOPPED, Exit.TIMED_OUT} and folder.notes("trained"):
+        remarks.append(processes.KEEP_AFTER_STOP)
     if remarks:
         console.say(f"zrun: {'; '.join(remarks)}")
 
