@@ -23,7 +23,7 @@ from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.rows import pack_rows
 from zrun.core.ipc.time_account import pack_accounts
 from zrun.decisions.hang.collective_names import find_modules
-from zrun.wire.report import HeldMemory, JobReport, MemoryCopy
+from zrun.wire.report import Doing, HeldMemory, JobReport, MemoryCopy, ScriptSave
 
 PAUSE_S: Final = 1.0
 LONG_PAUSE_S: Final = 10.0
@@ -64,7 +64,7 @@ def build_job_report(
         failures=[failure.to_dict() for failure in state.failures()],
         settled=state.are_failures_settled,
         checkpoints=record.checkpoints,
-        script_save=record.script_save,
+        script_save=newest_script_save(state),
         protection=record.protection,
         save_failures=record.save_failures,
         resumed_step=record.resumed_step,
@@ -133,6 +133,15 @@ def build_job_report(
         if attempt is not None
         else [],
     )
+
+
+def newest_script_save(state: NodeState) -> ScriptSave | None:
+    """Return the script's newest save. One that no step has followed counts once the script cannot add to it."""
+    record = state.record
+    saves = [record.script_save]
+    if state.doing is Doing.IDLE:
+        saves += [worker.found_save for worker in record.ranks.values()]
+    return max(filter(None, saves), key=lambda save: save.step, default=None)
 
 
 def total_steps(state: NodeState) -> int:

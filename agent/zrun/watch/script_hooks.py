@@ -25,6 +25,8 @@ class ScriptHooks:
         """Each may replace the script's code."""
         self.context_managers: list[AbstractContextManager[None]] = []
         """The context managers within which the script runs."""
+        self.stall_callbacks: list[Callable[[], object]] = []
+        """Called on the watcher thread when the agent asks for the stacks, as at a suspected hang. Keep them brief."""
         self.workers_have_stepped: Callable[[], bool] = bool
         """Returns whether a process that the script has started has taken a step. The default returns False."""
         self.replace_error: Callable[[BaseException | None], BaseException | None] = lambda _: None

@@ -93,6 +93,7 @@ def _report_exit(rank: RankContext, error: BaseException) -> None:
     for chained_error in errors_report.exception_chain(error):
         hook_frames.remove_from(chained_error)
     if _has_finished(error):
+        errors_report.send_evidence(rank, error)
         report_finished(rank, errors_report.exit_code_of(error))
     elif errors_report.is_failure(error) and not rank.is_forked_child:  # a fork's failure is not the rank's
         for listener in script_hooks_of(rank).error_callbacks:

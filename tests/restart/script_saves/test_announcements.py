@@ -2,6 +2,7 @@
 
 import gc
 import io
+import json
 import runpy
 import sys
 import weakref
@@ -12,6 +13,7 @@ from types import ModuleType
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from tests.support.restart.attempts import announced
 from tests.support.restart.handover import parse
 from tests.support.restart.verification import start
@@ -236,3 +238,22 @@ def test_the_jobs_own_files_and_missing_ones_are_no_origin(start):
     first.save("G_0.pth").load("G_0.pth").train(3).save("G_3.pth").train(2)
     second = start(2).load("G_3.pth").train(3).save("G_6.pth").train(2)
     assert terms(first, "origin") == terms(second, "origin") == [("",)]
+
+
+@pytest.mark.parametrize(("other", "named"), [("rank-1.pt", "step-3"), ("rng-1.pt", "step-3/rank-0.pt")])
+def test_a_save_with_a_shard_from_each_rank_is_named_by_its_folder(start, other, named):
+    Path("step-3").mkdir()
+    attempt = start(1).train(3).save("step-3/rank-0.pt")
+    attempt.rank.world_size = 2
+    ledger = hooks.current().ledger
+    entry = ledger.read()[-1] | {"rank": 1, "path": str(Path.cwd() / "step-3" / other)}
+    with (ledger.node_dir / "saved-work.jsonl").open("a") as file:
+        file.write(f"\n{json.dumps(entry)}")
+    assert terms(attempt.train(2), "path") == [(str(Path.cwd() / named),)]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_a_distributed_checkpoint_is_named_by_its_folder(start):
+    attempt = start(1).train(3)
+    dcp.save(attempt.model.state_dict(), checkpoint_id="step-3")
+    assert terms(attempt.train(2), "path") == [(str(Path.cwd() / "step-3"),)]

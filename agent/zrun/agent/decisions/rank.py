@@ -8,9 +8,11 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from zrun.agent.decisions.exhaustion import Shortages
+from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.ipc.events import RankEvent, RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
+from zrun.wire.report import ScriptSave
 
 STILL_S: Final = 0.75
 """A rank without a heartbeat for this long is unresponsive. Its watcher thread beats over ten times as often."""
@@ -68,6 +70,11 @@ class WorkerRecord:
     """The exception that ended a background thread."""
     last_gpu_sync: RankEvent | None = None
     """The event that names the latest step in which the rank waited for its GPU, and that step's data."""
+
+    # What the rank has reported when it stalled or ended
+    evidence: Measurements = field(default_factory=Measurements)
+    found_save: ScriptSave | None = None
+    """A save of the script that looks complete, but that no step has followed."""
 
     # What the rank has set up
     groups: set[int] = field(default_factory=set)

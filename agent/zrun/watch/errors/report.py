@@ -22,17 +22,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.watch.device.memory_history import GpuMemoryHistory
-from zrun.watch.errors import own_exit, remote, samples
+from zrun.watch.errors import exit_condition, own_exit, remote, samples
 from zrun.watch.errors.description import describe_chain, describe_dead_worker, type_name
 from zrun.watch.errors.interruptions import UninterruptedCall, retry_if_interrupted
 from zrun.watch.errors.step_of_error import describe_step
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.rank.loader_passes import LoaderPasses
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.watch.rank.step_data import StepData
 
@@ -181,9 +183,8 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     if rank.event_writer is None:
         return
     fields = {**record_origin(rank, error), **_describe_safely(error)}
-    rank.note(
-        RankEventKind.ERROR_REPORT, **fields, measurements=rank.part(GpuMemoryHistory).measurements(), final=final
-    )
+    measurements = rank.part(GpuMemoryHistory).measurements() | _gather_evidence(rank, exception_chain(error)[0])
+    rank.note(RankEventKind.ERROR_REPORT, **fields, measurements=measurements, final=final)
     if final:
         rank.raise_flag(Flag.ERROR_REPORT)
 
@@ -212,9 +213,26 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
 # Other reports
 
 
+def send_evidence(rank: RankContext, ending: BaseException | None = None) -> None:
+    """Report what may explain why this rank stalls, or ends before the others. `ending` is its SystemExit, if any."""
+    if rank.world_size > 1 and not rank.is_forked_child and (evidence := _gather_evidence(rank, ending)):
+        rank.note(RankEventKind.EVIDENCE, measurements=evidence)
+
+
+def _gather_evidence(rank: RankContext, error: BaseException | None) -> Measurements:
+    evidence = Measurements()
+    with Guard("the evidence for a verdict", rank.warn):
+        if rank.world_size > 1 and (passes := rank.part(LoaderPasses).describe()):
+            evidence["loader_passes"] = passes
+        if condition := exit_condition.describe(error):
+            evidence["exit_condition"] = condition
+    return evidence
+
+
 def send_finished(rank: RankContext, status: int) -> None:
     """Report that the script has ended as it meant to. Interpreter shutdown has a separate timeout."""
     rank.has_script_ended = True
+    send_evidence(rank)
     completed_steps = rank.heartbeat.completed_step() if rank.heartbeat is not None else 0
     if rank.heartbeat is not None and completed_steps and not rank.has_flag(Flag.USES_SESSION):
         rank.heartbeat.begin_step(completed_steps, None)  # the step announced as next never started

@@ -19,7 +19,8 @@ from zrun.watch.errors.unwinding import Outcome
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.signal_pipe import SignalPipe
-from zrun.watch.rank.stack_dumps import StackDumper
+from zrun.watch.rank.stack_dumps import DUMP_SIGNAL, StackDumper
+from zrun.watch.script_hooks import script_hooks_of
 
 _EVERY_S: Final = 0.05
 _JOIN_TIMEOUT_S: Final = 1.0
@@ -74,6 +75,7 @@ class Watcher:
         rank = self._rank
         wait_for_signals = Guard("signal watcher", rank.warn).wrap(self._wait_for_signals)
         dump_stacks = Guard("stack dumper", rank.warn).wrap(self._dump_stacks)
+        report_stall = Guard("the report of a stall", rank.warn).wrap(self._report_stall)
         check_exception = Guard("exception watcher", rank.warn).wrap(self._check_exception)
 
         while not self._stopping:
@@ -81,10 +83,17 @@ class Watcher:
             if signals is None:  # the guard has disabled the wait after an error
                 time.sleep(self._wait_s)
             rank.report_alive()
+            if signals and DUMP_SIGNAL in signals:
+                report_stall()  # first, because the rank may be killed as soon as the agent has its stacks
             dump_stacks(signals or b"")
             with contextlib.suppress(ResumeRiskError):  # already reported: the coordinator ends the job
                 rank.poll(at_boundary=False)
             check_exception()
+
+    def _report_stall(self) -> None:
+        report.send_evidence(self._rank)
+        for callback in script_hooks_of(self._rank).stall_callbacks:
+            callback()
 
     def _dump_stacks(self, signals: bytes) -> None:
         if self._stacks is not None:

@@ -13,9 +13,11 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.watch.observers import Observers
 from zrun.watch.pytorch.batch_names import NamedBatch, name_indexed_batch, name_stream_batch
+from zrun.watch.pytorch.loader_lengths import LoaderLengths
 from zrun.watch.pytorch.read_ahead import ReadAhead, learn_from_caller
 from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.loader_passes import LoaderPasses, PassCount
 from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps import reads
 from zrun.watch.steps.read_listener import PassRecord, ReadListener
@@ -25,6 +27,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
     namer = BatchNamer(observers)
     reads.listen(patches, rank, ReadListener(observers.guard, request=namer.request, observe=namer.read))
+    observers.attach("DataLoader.__len__", namer.lengths.observe_len)
 
 
 class BatchNamer:
@@ -44,6 +47,8 @@ class BatchNamer:
         self._received = observers.rank.part(ReceivedBatches)
         """Shows and records the batches that have reached the script."""
         self._data = observers.rank.part(StepData)
+        self._passes = observers.rank.part(LoaderPasses)
+        self.lengths = LoaderLengths()
         self._reading: NamedBatch | None = None
         """The batch of the current read, once it has a name."""
         self._indices: Any = None
@@ -84,6 +89,12 @@ class BatchNamer:
         if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
             self._data.is_reading = False
             self._pass_on_received(iterator, pass_record, ends_pass=error is not None)
+            if self._rank.world_size > 1 and not pass_record.is_evaluation:
+                if PassCount not in pass_record.listener_data:
+                    length = None if pass_record.is_stream else self.lengths.of_pass(iterator)
+                    pass_record.listener_data[PassCount] = PassCount(self._training.step, length)
+                count = pass_record.listener_data[PassCount]
+                self._passes.note_read(count, self._training.step, has_ended=error is not None)
 
     def request(self, iterator: Any, pass_record: PassRecord, indices: Any) -> Any:
         """Show the batch whose indices torch has just taken from the sampler, if the rank will load it itself."""

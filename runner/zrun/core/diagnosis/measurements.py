@@ -14,6 +14,18 @@ class GpuSteps(TypedDict):
     peak: int
 
 
+class LoaderPass(TypedDict):
+    """One iteration of a rank over its training loader."""
+
+    step: int
+    """The steps that were complete when it began."""
+    length: int | None
+    """`len(loader)`, if that is known."""
+    batches: int
+    """How many batches it has given so far."""
+    has_ended: bool
+
+
 class Measurements(TypedDict, total=False):
     """A key is missing if its value is unknown or does not apply. Journals store it, as part of a Failure."""
 
@@ -32,3 +44,6 @@ class Measurements(TypedDict, total=False):
     gpu_steps: GpuSteps
     expandable_segments: bool
     """The allocator's option of that name is set."""
+    exit_condition: str
+    """The `if` around the script's call of `sys.exit`, with its line."""
+    loader_passes: list[LoaderPass]

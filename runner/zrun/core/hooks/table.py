@@ -423,6 +423,7 @@ _TORCH: Final = (
         hooks=(
             Hook("_BaseDataLoaderIter._next_index", "Records the indices of each batch"),
             Hook("_BaseDataLoaderIter.__next__", "Reports the batch that the script receives"),
+            Hook("DataLoader.__len__", "Notes the length, which a verdict compares among the ranks"),
         ),
     ),
     Feature(

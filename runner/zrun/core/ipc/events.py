@@ -60,6 +60,8 @@ class RankEventKind(StrEnum):
     The fields are exception, message, where, traceback, step, batch, phase, collective and exit_code. `at` is when the
     exception was first seen. `reached` is the heartbeat's step at that time, which may already be the next.
     """
+    EVIDENCE = "evidence"
+    """measurements: what the rank's Failure is to include, should it end without an ERROR_REPORT."""
     SYNCHRONIZED = "synchronized"
     """step, device_step, step_data, data: what the report of a device error in this step would say about it."""
     LEAVING = "leaving"
@@ -80,6 +82,10 @@ class RankEventKind(StrEnum):
     """
     SCRIPT_SAVED = "script-saved"
     """Written by rank 0: the fields of ScriptSave in wire/report.py, with `next_s` as seconds."""
+    SAVE_FOUND = "save-found"
+    """Like SCRIPT_SAVED, for a save that looks complete, but that no step has followed. It counts only if the attempt
+    is killed. Without a path, it withdraws the last one.
+    """
     PROTECTION = "protection"
     """Written by rank 0: who saves the training, and how well it would resume (Protection in wire/report.py)."""
     PRUNED = "pruned"

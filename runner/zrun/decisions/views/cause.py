@@ -21,6 +21,7 @@ from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import list_paths
 from zrun.decisions.root_cause.formatting import SYMPTOM, restates_cause, truncate_line
+from zrun.decisions.root_cause.uneven_loaders import describe_uneven_loaders
 from zrun.decisions.root_cause.verdict import Verdict
 
 _DURING: Final = {When.EVALUATION: " in an evaluation", When.SAVE: " in a save"}
@@ -69,12 +70,21 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     elif verdict.fault is FaultClass.PREEMPTION:
         sentence = f"preemption of {_without_ids(incident.headline)}"
 
-    return truncate_line(sentence or _without_ids(incident.headline)), [*map(_without_ids, reasons)]
+    details = [*_describe_exit(failure), *map(_without_ids, reasons)]
+    return truncate_line(sentence or _without_ids(incident.headline)), details
+
+
+def _describe_exit(failure: Failure | None) -> list[str]:
+    if failure is None or "exit_condition" not in failure.measurements:
+        return []
+    return [f"rank {failure.rank} exited under {failure.measurements['exit_condition']}"]
 
 
 def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
-    """List the groups of ranks, and the first error that says more than that a peer is gone."""
-    reasons = list_paths(verdict.paths)
+    """List the groups of ranks, their likely cause, and the first error that says more than that a peer is gone."""
+    reasons = [*list_paths(verdict.paths), *_describe_exit(verdict.failure)]
+    if uneven_loaders := describe_uneven_loaders(incident.failures):
+        reasons.append(truncate_line(uneven_loaders))
     for failure in incident.failures:
         # Failures of the weight ECHO or more are secondary: the rank has lost a peer, or zrun has ended it.
         if failure.exception and root_cause_weight(failure) < Weight.ECHO:

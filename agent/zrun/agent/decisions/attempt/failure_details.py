@@ -134,7 +134,7 @@ def _measurements(worker: WorkerRecord, report: RankEvent, *, uses_stack_dump: b
 
     `uses_stack_dump` means that the failure's line comes from the last stack dump, whose details then apply too.
     """
-    measurements = report.get("measurements", Measurements()).copy()
+    measurements = worker.evidence | report.get("measurements", Measurements())
     if uses_stack_dump and worker.library_call:
         measurements["inside"] = worker.library_call
     if uses_stack_dump and worker.working:  # it was computing or using files, and not waiting

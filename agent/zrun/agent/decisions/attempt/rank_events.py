@@ -47,6 +47,8 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
             worker.last_gpu_sync = note
         case RankEventKind.THREAD_ENDED:
             worker.thread_error = note
+        case RankEventKind.EVIDENCE:
+            worker.evidence |= note["measurements"]
 
         # Resumes and saves
         case RankEventKind.SESSION:
@@ -60,7 +62,12 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
         case RankEventKind.CHECKPOINT:
             _take_checkpoint(record, note)
         case RankEventKind.SCRIPT_SAVED:
-            _take_script_save(record, note)
+            record.script_save = _parse_script_save(note)
+            _close_save_request(record, record.script_save.step)
+        case RankEventKind.SAVE_FOUND if "path" not in note:
+            worker.found_save = None
+        case RankEventKind.SAVE_FOUND if record.failed_at is None:  # after a crash, its arrival would be chance
+            worker.found_save = _parse_script_save(note)
         case RankEventKind.PROTECTION:
             _take_protection(record, note)
         case RankEventKind.PRUNED:
@@ -166,8 +173,8 @@ def _take_resume(record: AttemptRecord, note: RankEvent) -> None:
     record.total_steps = int(note.get("total_steps") or record.total_steps)
 
 
-def _take_script_save(record: AttemptRecord, note: RankEvent) -> None:
-    record.script_save = ScriptSave(
+def _parse_script_save(note: RankEvent) -> ScriptSave:
+    return ScriptSave(
         step=int(note.get("step") or 0),
         path=str(note.get("path")),
         obeys=bool(note.get("obeys")),
@@ -182,7 +189,6 @@ def _take_script_save(record: AttemptRecord, note: RankEvent) -> None:
         expendable_steps=int(note.get("expendable_steps") or 0),
         origin=str(note.get("origin") or ""),
     )
-    _close_save_request(record, record.script_save.step)
 
 
 def _take_protection(record: AttemptRecord, note: RankEvent) -> None:

@@ -25,6 +25,7 @@ from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
 from zrun.restart.fixed_size import SizeTerms
 from zrun.restart.script_saves import held_files, latest
 from zrun.restart.script_saves.announcements.judge import FrameworkTerms, SaveJudge
+from zrun.restart.script_saves.announcements.stalls import StallCheck
 from zrun.restart.script_saves.origin import OriginFinder
 from zrun.restart.script_saves.recording.pending_saves import PendingSaves
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
@@ -40,7 +41,8 @@ class Announcer:
     It announces what a restart would use, so it passes over a save that holds less than an earlier one, such as a copy
     of the best model.
 
-    No further step follows the script's last save. That one is judged by its files when the script exits.
+    No further step follows the script's last save. That one is judged by its files when the script exits, or
+    when it hangs.
     """
 
     def __init__(self, rank: RankContext, tracker: Tracker) -> None:
@@ -56,6 +58,8 @@ class Announcer:
         """Notices if the script has begun with a checkpoint from before this job."""
         self._judge = SaveJudge(rank, tracker, self._origin)
         """Tells the agent of a save, and of how a restart would use it."""
+        self._stall_check = StallCheck(rank, tracker, self._judge)
+        self._is_sharded: bool | None = None
 
         tracker.listeners.append(self._origin.on_event)
         guard = Guard("the report of the script's saves", rank.warn)
@@ -63,6 +67,7 @@ class Announcer:
         rank.pollers.append(rank.part(SizeTerms).poll)  # measures the pace of steps, which announcements need
         rank.pollers.append(guard.wrap(self._poll))
         script_hooks_of(rank).error_callbacks.append(guard.wrap(self._at_error))
+        script_hooks_of(rank).stall_callbacks.append(guard.wrap(self._at_stall))
         atexit.register(guard.wrap(self._announce_last_save))
 
     # During the training
@@ -73,6 +78,7 @@ class Announcer:
         elif entry["event"] == "written" and training_of(self._rank).in_training_thread():
             self._judge.note_optimizers()  # whether they have any state that the save should hold
         self._pending.entries.append(entry)
+        self._stall_check.withdraw()
         if entry["event"] == "continued":
             self._review()
 
@@ -112,7 +118,29 @@ class Announcer:
         count = self._tracker.finished_saves.count + 1
         self._tracker.finished_saves = FinishedSaves(count, self._saved_at, interval_s)
         path = os.path.commonpath(save.state_files)
+        if len(save.state_files) == 1 and self._has_other_shards(save):
+            path = str(save.state_files[0].parent)
         self._judge.announce_save(save.id.step, path, interval_s, is_export=latest.is_export(save))
+
+    def _has_other_shards(self, save: saves.Save) -> bool:
+        """Whether rank 0's only file is a shard. The other ranks' entries are read just for the first such save."""
+        file = save.state_files[0]
+        if file.suffix == ".distcp":
+            return True
+        if self._is_sharded is None and self._rank.world_size > 1:
+            with suppress(OSError):
+                self._is_sharded = any(
+                    other != file and other.parent == file.parent and saves.pattern(other) == saves.pattern(file)
+                    for whole_save in replay_saves(self._tracker.ledger.read())
+                    if whole_save.id == save.id
+                    for other in whole_save.state_files
+                )
+        return bool(self._is_sharded)
+
+    def _at_stall(self) -> None:
+        is_left_to_others = self._is_under_framework() or training_of(self._rank).announces_saves
+        if self._tracker.recorder.unfinished_save_steps and not is_left_to_others:
+            self._stall_check.run()
 
     def _is_under_framework(self) -> bool:
         return self._rank.part(FrameworkTerms).judge is not None

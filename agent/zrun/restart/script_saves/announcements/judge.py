@@ -7,10 +7,10 @@ An *export* is a save with weights, but without the optimizer's state.
 
 import os
 from collections.abc import Callable
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import file_types, saves
 from zrun.restart.script_saves import latest
 from zrun.restart.script_saves.announcements.message import SaveTerms, announce
@@ -37,6 +37,7 @@ class SaveJudge:
         self._tracker = tracker
         self._origin = origin
         self._all_nodes_see_saves = False
+        self._suggested_arguments: str | None = None
         self._has_optimizer_state = True
         """Whether the optimizers had any state at the last save. They may be gone by the script's exit."""
 
@@ -58,13 +59,18 @@ class SaveJudge:
             if self._is_shared(checkpoint.absolute()):
                 announce(self._rank, step, checkpoint, next_s, terms)
 
+    def announce_found(self, checkpoint: latest.Checkpoint) -> None:
+        """Announce a save that is to count only if the attempt ends before the script goes on."""
+        terms = self._terms_of_script(Path(checkpoint.path), is_export=checkpoint.is_export)
+        announce(self._rank, checkpoint.step, checkpoint.path, terms=terms, kind=RankEventKind.SAVE_FOUND)
+
     def _terms_of_script(self, path: Path, *, is_export: bool) -> SaveTerms:
         """Return how a restart would use this save of a script without a framework."""
         way_to_resume = self._way_to_resume(path, is_export=is_export)
         return SaveTerms(
             resumable=way_to_resume is not None,
             how=way_to_resume or "",
-            arguments="" if way_to_resume else self._suggested_arguments,
+            arguments="" if way_to_resume else self._suggest_arguments(),
             lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             # With a captured loop, it is unknown whether a restart will choose this save or zrun's own state.
@@ -96,9 +102,11 @@ class SaveJudge:
     def _describe_lack(self, *, is_export: bool) -> str:
         return "the optimizer's state" if is_export and self._has_optimizer_state else ""
 
-    @cached_property
-    def _suggested_arguments(self) -> str:
-        return self._tracker.handover.suggest_arguments()
+    def _suggest_arguments(self) -> str:
+        # The guess comes from the calling thread's stack, so that of one of zrun's own threads must not be kept.
+        if self._suggested_arguments is None and training_of(self._rank).in_training_thread():
+            self._suggested_arguments = self._tracker.handover.suggest_arguments()
+        return self._suggested_arguments or self._tracker.handover.suggested_restart_args
 
     def _is_shared(self, path: Path) -> bool:
         """Return whether all nodes see this attempt's ledger and `path`. True is cached, to spare further reads."""

@@ -40,7 +40,13 @@ class SaveTerms:
 
 
 def announce(
-    rank: RankContext, step: int, path: str | Path, next_s: float = 0.0, terms: SaveTerms | None = None
+    rank: RankContext,
+    step: int,
+    path: str | Path,
+    next_s: float = 0.0,
+    terms: SaveTerms | None = None,
+    *,
+    kind: RankEventKind = RankEventKind.SCRIPT_SAVED,
 ) -> None:
     """On rank 0, tell the agent that the save of `step` is complete at `path`.
 
@@ -63,4 +69,4 @@ def announce(
         # Some checkpoints load only on the number of ranks that wrote them, so the agent must know that number.
         if has_fixed_size(Path(place)):
             fields |= rank.part(SizeTerms).describe()
-    rank.note(RankEventKind.SCRIPT_SAVED, step=step, path=place, seconds=next_s, obeys=obeys_requests, **fields)
+    rank.note(kind, step=step, path=place, seconds=next_s, obeys=obeys_requests, **fields)
