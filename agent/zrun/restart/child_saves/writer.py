@@ -25,6 +25,7 @@ from zrun.restart.child_saves.description import Description
 from zrun.restart.child_saves.earlier_saves import is_in_series, ranks_save_weights
 from zrun.restart.child_saves.preservation import ChildPreserver
 from zrun.restart.script_saves import hooks
+from zrun.restart.script_saves.contents import Trained, contents_of
 from zrun.restart.script_saves.file_events import Operation, event_of, real_path
 from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
@@ -124,7 +125,7 @@ class _Writer:
         self._preserver = ChildPreserver(training, self._ledger)
 
     def loaded(self, value: object) -> None:
-        if Holds.WEIGHTS in file_types.contents_of(value, self._shapes):
+        if Holds.WEIGHTS in contents_of(value, Trained(self._shapes)):
             self._has_loaded_weights = True
 
     def saving(self, value: object, path: Path) -> None:
@@ -135,7 +136,7 @@ class _Writer:
         optimizer-10.pt   WEIGHTS, OPTIMIZER     both             both files
         model-20.pt       WEIGHTS (a new save)   none             this file, because it continues a series
         """
-        holds = file_types.contents_of(value, self._shapes)
+        holds = contents_of(value, Trained(self._shapes))
         if Holds.WEIGHTS in holds and not self.has_saved_weights:
             self._on_first_weights()
         if holds:

@@ -16,11 +16,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
 from operator import or_
+from pathlib import Path
 from typing import Final
 
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds
-from zrun.formats.script_saves.saves import OCCASIONAL, Save, extra_files, find_missing_file
+from zrun.formats.script_saves.saves import FULL, OCCASIONAL, Save, extra_files, find_missing_file, pattern
 from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
 from zrun.restart.script_saves.save_names import names_of
 
@@ -69,6 +70,8 @@ def newest_complete(saves: Sequence[Save]) -> Checkpoint | None:
     fullest_contents = max(filter(None, map(_contents, usable)), key=_fullness, default=None)
     if fullest_contents is not None:
         usable = [save for save in usable if _contents(save) in (None, fullest_contents)]
+    if any(map(_is_unseen_dcp, usable)):
+        usable = [save for save in usable if not is_export(save)]
     # A copy of the best model is used only if there is nothing else.
     usable = [save for save in usable if not _is_named_as_best(save)] or usable
 
@@ -100,17 +103,34 @@ def without_trailing_files(save: Save, saves: Sequence[Save]) -> Save:
             contents_of_others |= save.contents_by_file.get(path, Holds.WEIGHTS)
     # Unless the other files are a full checkpoint, an intact trailing file may be needed. It may be an optimizer's
     # state that only some saves include. So leave out only the truncated ones.
-    if contents_of_others != Holds.WEIGHTS | Holds.OPTIMIZER:
+    if contents_of_others != FULL:
         trailing_files = {path for path in trailing_files if not file_types.is_complete(path)}
     return replace(save, files={path: kind for path, kind in save.files.items() if path not in trailing_files})
 
 
 def _contents(save: Save) -> Holds | None:
-    """Return the parts of the training state that the save holds, or None unless zrun has seen all of it."""
+    """Return the parts of the training state that the save holds, or None if zrun has not seen enough of it."""
     files = save.state_files
-    if save.contents_by_file.keys() >= set(files):
-        return reduce(or_, (save.contents_by_file[path] for path in files))
-    return None
+    contents = reduce(or_, (save.contents_by_file.get(path, Holds(0)) for path in files), Holds(0))
+    unrecognized = _unrecognized_safetensors(save)
+    if contents == FULL or (contents == Holds.OPTIMIZER and unrecognized):
+        return FULL
+    # Of two such files in one folder that are not shards, one may be the optimizer's state.
+    may_have_optimizer = len(set(map(pattern, unrecognized))) > len({path.parent for path in unrecognized})
+    return contents if save.contents_by_file.keys() >= set(files) and not may_have_optimizer else None
+
+
+def _unrecognized_safetensors(save: Save) -> list[Path]:
+    """Return the safetensors files that are taken for weights, although zrun has found no trained tensors in them.
+
+    That is so for a model with a merged adapter, and for every such file that zrun 0.7.0 or earlier has recorded.
+    """
+    return [path for path in save.state_files if path.suffix == ".safetensors" and save.contents_by_file.get(path) == 0]
+
+
+def _is_unseen_dcp(save: Save) -> bool:
+    """Whether it is a distributed checkpoint of unknown contents, which is taken to hold more than an export."""
+    return _contents(save) is None and any(path.suffix == ".distcp" for path in save.state_files)
 
 
 def _fullness(contents: Holds) -> tuple[Holds, Holds]:
@@ -154,13 +174,16 @@ def _describe(save: Save, saves: Sequence[Save]) -> Checkpoint:
 
 def is_export(save: Save) -> bool:
     """Whether zrun has seen all of the save, and found weights but no optimizer state."""
-    return _contents(save) == Holds.WEIGHTS
+    contents = _contents(save)
+    return contents == Holds.WEIGHTS or (contents == Holds(0) and bool(_unrecognized_safetensors(save)))
 
 
 def holds_less(save: Save, other: Save) -> bool:
     """Whether `newest_complete` would prefer the older save `other`, as far as that shows without reading files."""
     if not set(other.state_files).isdisjoint(save.state_files):
         return False  # it has replaced the other one
+    if is_export(save) and _is_unseen_dcp(other):
+        return True
     contents = _contents(save)
     other_contents = _contents(other)
     if contents is not None and other_contents is not None and contents != other_contents:

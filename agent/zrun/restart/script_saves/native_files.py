@@ -15,24 +15,26 @@ from typing import Any
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves import file_types
-from zrun.formats.script_saves.file_types import Kind
-from zrun.restart.script_saves import hooks, room
+from zrun.formats.script_saves.file_types import Holds, Kind
+from zrun.restart.script_saves import contents, hooks, room
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
 from zrun.restart.script_saves.recording.archives import Archives
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 
+_Examine = Callable[[Any, contents.Trained], Holds]
+
 
 def install_torch(patches: Patches, rank: RankContext) -> None:
     if (tracker := hooks.installed_tracker()) is not None:
         # `Archives` follows the zip files that the script opens, because it may save into one of their members.
         tracker.listeners.insert(0, rank.part(Archives).on_event)
-    patches.around("save", partial(_save, ("obj", "f")))
+    patches.around("save", partial(_save, ("obj", "f"), contents.contents_of))
 
 
 def install_safetensors(patches: Patches, _rank: RankContext) -> None:
-    patches.around("serialize_file", partial(_save, ("tensor_dict", "filename")))
+    patches.around("serialize_file", partial(_save, ("tensor_dict", "filename"), contents.contents_of_safetensors))
     # Reads matter only while the script may still resume from an earlier checkpoint.
     if (tracker := hooks.current()) is not None and tracker.resumption.awaits_read:
         patches.replace("safe_open", _reporting_reads)
@@ -67,7 +69,7 @@ def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[No
         tracker.recorder.end_async_save(save, succeeded=False)
 
 
-def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Report a save, and carry it out. `names` are the first two parameters of `original`: the value and the file."""
     arguments = dict(zip(names, args, strict=False)) | kwargs
     value, file = map(arguments.get, names)
@@ -82,11 +84,11 @@ def _save(names: tuple[str, str], original: Callable[..., Any], /, *args: Any, *
     # The pause keeps the write's own file events from reporting this save a second time.
     with tracker.paused():
         with tracker.guard:
-            _report_save(tracker, value, file)
+            _report_save(tracker, value, file, examine)
         return write()
 
 
-def _report_save(tracker: Tracker, value: object, file: object) -> None:
+def _report_save(tracker: Tracker, value: object, file: object, examine: _Examine) -> None:
     """Tell the tracker that `value` is about to be written to `file`, which is a path or a stream."""
     path = real_path(file) or real_path(getattr(file, "name", None))
     # A stream without a name may be a member of a zip file that this thread has just created.
@@ -98,13 +100,7 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
     if path.suffix == ".distcp":  # DCP calls torch.save once for each tensor in such a file
         return
 
-    # Find out whether the value has weights, an optimizer's state or both. Weights are recognized by their shapes.
-    trained_shapes = {
-        tuple(parameter.shape)
-        for group in optimizer_steps_of(tracker.rank).parameters_per_optimizer()
-        for parameter in group
-    }
-    state_parts = file_types.contents_of(value, trained_shapes) if trained_shapes else None
+    state_parts = _find_state_parts(tracker, value, examine)
 
     # `kind` tells a possible checkpoint (STATE) from any other file.
     kind = file_types.kind_of_value(value, path)
@@ -113,6 +109,12 @@ def _report_save(tracker: Tracker, value: object, file: object) -> None:
         state_parts = archive.add(state_parts)
         kind = Kind.STATE if state_parts else kind
     tracker.report(FileEvent(Operation.WRITE, path, kind=kind, state_parts=state_parts))
+
+
+def _find_state_parts(tracker: Tracker, value: object, examine: _Examine) -> Holds | None:
+    """Return whether the value has weights, an optimizer's state or both, or None if zrun knows no optimizer."""
+    trained = contents.describe_trained(optimizer_steps_of(tracker.rank).once_per_step_optimizers())
+    return None if trained is None else examine(value, trained)
 
 
 def _reporting_reads(original: Any) -> type:

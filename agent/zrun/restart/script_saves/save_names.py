@@ -46,13 +46,13 @@ def names_of(save: Save, saves: Sequence[Save]) -> SaveNames:
         return SaveNames(main_file, folder, full_file, _number([main_file.stem], save.id.step))
 
     path = folder
-    if full_file is not None and _stands_alone(full_file, folder):
+    if full_file is not None and _stands_alone(full_file, folder) and not _needs_optimizer_file(full_file, save):
         path = full_file
     return SaveNames(path, folder, full_file, _number([folder.name, main_file.stem], save.id.step))
 
 
 def _full_file(save: Save) -> Path | None:
-    """Return a file that has all of the save's state, or None if that is split among files or among ranks."""
+    """Return a file that stands for the whole save, or None if the state is split among files or among ranks."""
     files = save.state_files
     # If zrun has seen weights in no file, it has missed some contents, so its observations are ignored.
     has_seen_weights = any(contents & Holds.WEIGHTS for contents in save.contents_by_file.values())
@@ -64,9 +64,18 @@ def _full_file(save: Save) -> Path | None:
         path for path in files if known_contents.get(path, everything) == everything and path.suffix != ".distcp"
     ]
 
+    # safetensors holds only tensors, so such a save is split anyway. The script may find the rest from one file.
+    if not full_files and any(path.suffix == ".safetensors" for path in files):
+        full_files = [path for path in files if path.suffix != ".distcp"]
+
     # Names that differ only in a number, such as rank0.pt and rank1.pt, have the same pattern.
     if not full_files or len(set(map(pattern, full_files))) < len(full_files):
         return None
+    # Accelerate's custom_checkpoint_0.pkl is named like a checkpoint, but may hold only a counter.
+    trained_files = [
+        path for path in full_files if path.suffix == ".safetensors" or save.contents_by_file.get(path) != 0
+    ]
+    full_files = trained_files or full_files
     # Prefer a name like checkpoint.pt, and then one like model.pt.
     return max(full_files, key=lambda path: (file_types.is_named_checkpoint(path), bool(_WEIGHTS.search(path.name))))
 
@@ -81,6 +90,12 @@ def _has_own_folder(save: Save, folder: Path, saves: Sequence[Save]) -> bool:
 def _stands_alone(file: Path, folder: Path) -> bool:
     """Whether the file, rather than its folder, is the checkpoint: it is alone there, or named like last.ckpt."""
     return len(list(folder.iterdir())) <= 1 or file_types.is_named_checkpoint(file)
+
+
+def _needs_optimizer_file(file: Path, save: Save) -> bool:
+    """Whether the file has only weights, such as their average, and another one has the optimizer's state."""
+    has_optimizer = any(Holds.OPTIMIZER in contents for contents in save.contents_by_file.values())
+    return has_optimizer and save.contents_by_file.get(file) == Holds.WEIGHTS
 
 
 def _number(names: list[str], step: int) -> int | None:

@@ -1,16 +1,15 @@
 """Recognizes checkpoint files by name and content, and detects truncated ones. Unpickles nothing.
 
 zrun records the script's file operations in the *ledger*, so that a restart can find the script's own checkpoints. This
-module answers three questions about such a file: how likely it is to hold training state (`Kind`), which state it holds
-(`Holds`), and whether it was written to its end (`is_complete`).
+module tells how likely such a file is to hold training state (`Kind`), and whether it was written to its end
+(`is_complete`). Which state it holds (`Holds`) is recorded by the rank that writes it.
 """
 
-import math
 import re
 from collections.abc import Mapping
 from enum import IntEnum, IntFlag
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zrun.core.errors import CheckpointError
 from zrun.core.storage import reads
@@ -27,8 +26,6 @@ _TEMPORARY: Final = re.compile(
 )
 """Matches names such as `tmpab12`, `last.pt.tmp`, `last.pt.part` and `last_temp.pt`."""
 _METRICS: Final = re.compile(r"\.(csv|tsv|jsonl)$|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
-_MAX_VALUES: Final = 100_000
-"""The most nested values that `contents_of` looks at. It misses any state in a container that would exceed this."""
 
 
 class Kind(IntEnum):
@@ -45,35 +42,6 @@ class Holds(IntFlag):
 
     WEIGHTS = 1
     OPTIMIZER = 2
-
-
-def contents_of(value: object, trained: set[tuple[int, ...]]) -> Holds:
-    """Return whether a value that the script saves holds weights, an optimizer's state or both.
-
-    Weights are recognized by shape. `trained` has the shapes of the trained tensors, which a copy on the host or in
-    another dtype has too.
-    """
-    contents = Holds(0)
-    shapes = set()
-    queue = list[Any]([value])
-    for member in queue:  # grows during the iteration
-        # This module does not import torch, so it recognizes torch's objects by their attributes.
-        names = member if isinstance(member, dict) else getattr(member, "__dict__", ())
-        if "param_groups" in names:  # an optimizer, or its state dict
-            contents |= Holds.OPTIMIZER
-        elif isinstance(member, dict | list | tuple) and len(queue) + len(member) < _MAX_VALUES:
-            queue += member.values() if isinstance(member, dict) else member
-        elif hasattr(type(member), "named_parameters"):  # a module
-            contents |= Holds.WEIGHTS
-        elif hasattr(type(member), "requires_grad") and not member.is_nested:  # a tensor that has one shape
-            shapes.add(tuple(member.shape))
-
-    # Both are sets of shapes, so many layers of one shape count once.
-    saved_elements = sum(map(math.prod, shapes & trained))
-    trained_elements = sum(map(math.prod, trained))
-    if 10 * saved_elements >= trained_elements:  # a tenth is enough, because it may be one of several models
-        contents |= Holds.WEIGHTS
-    return contents
 
 
 def kind_of_name(path: Path) -> Kind:

@@ -11,7 +11,7 @@ save_replay.py builds the saves from the ranks' record of the script's file oper
 """
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,6 +20,9 @@ from typing import Final
 from zrun.formats.script_saves.file_types import Holds, Kind, is_temporary
 from zrun.formats.script_saves.history import SaveId
 
+FULL: Final = Holds.WEIGHTS | Holds.OPTIMIZER
+TENSOR_FORMATS: Final = (".safetensors", ".distcp")
+"""A ledger of zrun 0.7.0 or earlier does not tell what these files hold: it has 0 for one, and None for the other."""
 OCCASIONAL: Final = re.compile(r"(?<![a-z])best(?![a-z])", re.IGNORECASE)
 """Matches the name of a copy of the best model, which only some saves have."""
 _FROM_MKTEMP: Final = re.compile(r"tmp\.[A-Za-z0-9]{10}")
@@ -74,13 +77,22 @@ class Save:
     def is_side_file(self, path: Path) -> bool:
         """Whether the file is no part of the checkpoint, although it was written with it, like `eval/scores.pt`.
 
-        Such a file holds nothing trained, and lies neither beside the weights nor in a folder that the save has made.
+        Such a file holds nothing trained, or is a safetensors export of weights that the checkpoint has too. It lies
+        neither beside the checkpoint nor in a folder that the save has made.
         """
-        holds_nothing_trained = path in self.contents_by_file and not self.contents_by_file[path]
-        if not holds_nothing_trained or any(map(path.is_relative_to, self.created_folders)):
+        contents = self.contents_by_file.get(path)
+        may_be_export = path.suffix == ".safetensors" and contents == Holds.WEIGHTS
+        if (contents != Holds(0) and not may_be_export) or any(map(path.is_relative_to, self.created_folders)):
             return False
-        weight_folders = {file.parent for file, holds in self.contents_by_file.items() if holds & Holds.WEIGHTS}
-        return bool(weight_folders) and path.parent not in weight_folders
+
+        # Only the files of `torch.save` show where the checkpoint is. The other formats often have a subfolder of it.
+        contents_by_folder: defaultdict[Path, Holds] = defaultdict(lambda: Holds(0))
+        for file, holds in self.contents_by_file.items():
+            is_best_model = holds == Holds.WEIGHTS and OCCASIONAL.search(file.name)
+            if holds and file.suffix not in TENSOR_FORMATS and not is_best_model:
+                contents_by_folder[file.parent] |= holds
+        needed = FULL if may_be_export else Holds.WEIGHTS
+        return path.parent not in contents_by_folder and any(needed in holds for holds in contents_by_folder.values())
 
 
 # Recognizing a save that was cut off

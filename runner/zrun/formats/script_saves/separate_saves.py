@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from zrun.formats.script_saves.file_types import Holds
-from zrun.formats.script_saves.saves import OCCASIONAL, Save, pattern
+from zrun.formats.script_saves.saves import FULL, OCCASIONAL, TENSOR_FORMATS, Save, pattern
 
 
 def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
@@ -26,6 +26,8 @@ def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
 
     `saves` are the script's known saves, which show what folders belong to one save alone.
     """
+    if _has_lost_only_exports(save):
+        save = replace(save, lost_files=set())
     is_in_one_folder = len({path.parent for path in (*save.files, *save.lost_files)}) < 2
     if is_in_one_folder:
         return save
@@ -52,14 +54,27 @@ def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
     return replace(save, files=inside, lost_files={path for path in save.lost_files if path.is_relative_to(root)})
 
 
+def _has_lost_only_exports(save: Save) -> bool:
+    """Whether one file with all the state is left, as of `step-20.pt` and an `ema.pt` that was written again."""
+    if {save.contents_by_file.get(path) for path in save.lost_files} != {Holds.WEIGHTS}:
+        return False
+    return [save.contents_by_file.get(path) for path in save.state_files] == [FULL]
+
+
 def _has_optimizer(save: Save, path: Path) -> bool:
-    """Whether the file holds an optimizer's state. That is assumed for a shard of torch.distributed.checkpoint."""
-    return path.suffix == ".distcp" or Holds.OPTIMIZER in save.contents_by_file.get(path, Holds(0))
+    return Holds.OPTIMIZER in _likely_contents(save, path)
 
 
 def _has_weights(save: Save, path: Path) -> bool:
-    """Whether the file holds weights. That is assumed for two formats whose tensors zrun does not see."""
-    return path.suffix in {".distcp", ".safetensors"} or Holds.WEIGHTS in save.contents_by_file.get(path, Holds(0))
+    return Holds.WEIGHTS in _likely_contents(save, path)
+
+
+def _likely_contents(save: Save, path: Path) -> Holds:
+    """Return what zrun has seen in the file or, failing that, what its format usually holds."""
+    contents = save.contents_by_file.get(path, Holds(0))
+    if contents or path.suffix not in TENSOR_FORMATS:
+        return contents
+    return FULL if path.suffix == ".distcp" else Holds.WEIGHTS
 
 
 def _find_root(optimizer_folder: Path, weight_folders: set[Path], save: Save) -> Path:
