@@ -22,7 +22,7 @@ def test_the_state_is_used_after_all_if_the_script_accepts_no_value(make_loop):
     job.change(save_every_steps=35)
     job.attempt(kill_at=62)
     assert any("the script has saved step 60" in risk for risk in job.attempt().risks)
-    tries = [job.attempt() for _ in range(4)]
-    assert [(one.code, "restarting with --resume" in one.err()) for one in tries] == [(1, True)] * 4
+    tries = [job.attempt() for _ in range(3)]
+    assert [(one.code, "restarting with --resume" in one.err()) for one in tries] == [(1, True)] * 3
     last = job.attempt()
     assert (last.code, last.resumed_at) == (0, 35), last.story()

@@ -130,28 +130,63 @@ def refuse(error):
     return error and describe(error).get("code")
 
 
-def test_a_script_that_accepts_no_value_for_an_export_starts_over(start, parse):
+def with_checkpoint(attempt):
+    Path("out").mkdir(exist_ok=True)
+    return attempt.train(2).save_all("out/last.pth").train(2)
+
+
+@pytest.mark.parametrize("opens", [False, True])
+def test_an_export_gets_one_try_which_says_nothing_about_a_later_checkpoint(start, parse, opens):
     run(start(1), *ONE_FILE)
-    tried = []
-    for number in range(2, 7):
-        start(number)
-        tried.append((parse(("--resume", {})), refuse(KeyError("optimizer"))))
-    values = ("out/last.pth", "out", "latest", "out/last.pth")
-    assert tried == [*((value, ErrorCode.OPTION_REFUSED) for value in values), (None, None)]
+    start(2)
+    assert parse(("--resume", {})) == "out/last.pth"
+    if opens:
+        torch.load("out/last.pth")
+    assert refuse(KeyError("no optimizer in out")) == ErrorCode.OPTION_REFUSED
+    third = start(3)
+    assert parse(("--resume", {})) is None
+    with_checkpoint(third)
+    start(4)
+    assert parse(("--resume", {})) == "out/last.pth"
 
 
-def test_each_value_is_tried_and_then_the_first_again(start, parse):
-    Path("out").mkdir()
-    start(1).train(2).save_all("out/last.pth").train(2)
+def test_a_script_that_ignores_an_export_trains_on(start, parse):
+    run(start(1), *ONE_FILE)
+    second = start(2)
+    parse(("--resume", {}))
+    assert run(second, *ONE_FILE).outcome[2] == ["checkpoint-not-resumed"]
+
+
+def test_one_error_does_not_make_a_script_start_over_that_resumes_from_its_exports(start, parse):
+    run(start(1), *ONE_FILE)
+    run(start(2).load(parse(("--resume", {}))), *ONE_FILE)
+    for number, message, code in ((3, "out of memory", None), (4, "size mismatch", ErrorCode.OPTION_REFUSED)):
+        start(number).load(parse(("--resume", {})))
+        assert refuse(RuntimeError(message)) == code
+
+
+@pytest.mark.parametrize("first_error", [NotADirectoryError("last.pth"), ValueError("once more")])
+def test_each_value_is_tried_once_in_a_launch(start, parse, first_error):
+    with_checkpoint(start(1))
     tried = []
-    for number, error in enumerate([KeyError("epoch"), SystemExit(0), None, SystemExit(2), OSError(), OSError()], 2):
+    for number, error in enumerate([first_error, None, SystemExit(2), ValueError(), OSError()], 2):
         start(number)
         tried.append((parse(("--resume-from", {"nargs": "?", "const": "bare"})), refuse(error)))
     assert tried == [
-        *((value, ErrorCode.OPTION_REFUSED) for value in ("out/last.pth", "bare", "out", "latest")),
-        ("out/last.pth", ErrorCode.OPTION_EXHAUSTED),
+        *((value, ErrorCode.OPTION_REFUSED) for value in ("out/last.pth", "bare", "out")),
+        ("latest", ErrorCode.OPTION_EXHAUSTED),
         ("out/last.pth", ErrorCode.OPTION_REFUSED),
     ]
+
+
+def test_an_unrelated_error_does_not_use_up_the_right_value(start, parse):
+    with_checkpoint(start(1))
+    for number, error in enumerate([RuntimeError("the tracker is busy"), IsADirectoryError(), FileNotFoundError()], 2):
+        start(number)
+        parse(("--resume", {}))
+        assert refuse(error) == ErrorCode.OPTION_REFUSED
+    start(5)
+    assert parse(("--resume", {})) == "out/last.pth"
 
 
 @pytest.mark.parametrize("error", [RuntimeError("[gloo] closed by peer"), KeyboardInterrupt(), SystemExit(0), None])
@@ -183,7 +218,7 @@ def test_only_a_script_without_a_framework_is_asked_how_it_resumes(start, framew
 
 
 def test_a_value_that_the_script_ignores_is_refused(start, parse):
-    run(start(1), *ONE_FILE)
+    with_checkpoint(start(1))
     second = start(2)
     parse(("--resume", {}))
     with pytest.raises(ResumeRiskError, match="without reading the checkpoint") as raised:
@@ -196,13 +231,16 @@ def test_a_value_that_the_script_ignores_is_refused(start, parse):
 @pytest.mark.parametrize(
     ("outcomes", "expected"),
     [
-        ("DIED", (0, False)),
-        ("DIED STOPPED STOPPED", (0, False)),
-        ("DIED DIED", (1, False)),
-        ("DIED TRAINED DIED", (0, False)),
-        ("REFUSED TRAINED", (1, False)),
-        ("REFUSED TRAINED REFUSED REFUSED", (0, False)),
-        ("REFUSED TRAINED REFUSED REFUSED REFUSED", (1, True)),
+        ("DIED", (0, 0)),
+        ("DIED STOPPED STOPPED", (0, 0)),
+        ("DIED DIED", (1, 1)),
+        ("DIED TRAINED DIED", (0, 0)),
+        ("REFUSED TRAINED", (1, 0)),
+        ("REFUSED OPENED OPENED", (1, 0)),
+        ("REFUSED TRAINED REFUSED REFUSED", (0, 2)),
+        ("REFUSED TRAINED REFUSED REFUSED REFUSED", (1, 3)),
+        ("REFUSED TRAINED REFUSED REFUSED GAVE_UP", (1, 0)),
+        ("REFUSED REFUSED FOLDER_SUSPECTED", (0, 3)),
     ],
 )
 def test_the_next_value_follows_from_the_earlier_outcomes(outcomes, expected):
@@ -414,8 +452,25 @@ def test_the_same_message_from_another_call_may_still_be_the_options_failure(sta
     assert end_with(load_results) == ErrorCode.OPTION_REFUSED
 
 
-def test_a_refusal_does_not_deny_that_the_script_has_read_its_checkpoint(start, parse):
+def test_no_further_value_is_tried_once_the_script_has_opened_its_checkpoint(start, parse, monkeypatch):
     start(1).train(2).save_all().train(2)
+    monkeypatch.setenv(env.RESTART_CAUSE, "incident 1: crash")
+    for number in (2, 3, 4):
+        start(number)
+        assert parse(("--resume", {})) == "last.pt"
+        torch.load("last.pt")
+        assert hooks.refusal(NameError("loss")) is None
+
+
+def test_the_read_of_another_save_does_not_confirm_a_value(start, parse):
+    start(1).train(2).save("best.pt").train(2).save_all().train(2)
+    start(2).load("best.pt")
+    parse(("--resume", {}))
+    assert refuse(NotADirectoryError()) == ErrorCode.OPTION_REFUSED
+
+
+def test_a_refusal_does_not_deny_that_the_script_has_read_its_export(start, parse):
+    start(1).train(2).save().train(2)
     start(2)
     torch.load(parse(("--resume", {})))
     assert str(hooks.refusal(NameError("loss"))) == (

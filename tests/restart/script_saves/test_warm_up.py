@@ -82,7 +82,8 @@ def test_a_late_read_that_changes_no_weights_is_no_resume(start):
 
 
 def test_a_refusal_that_the_script_catches_is_raised_again(start, parse):
-    second = start(2)
+    start(2).load().train(2).save_all().train(2)  # an export would get no further try
+    second = start(3)
     parse(("--resume", {}))
     with pytest.raises(ResumeRiskError):
         second.train(2).save()

@@ -97,8 +97,7 @@ class FailureExaminer:
             says_exists=any(isinstance(cause, FileExistsError) for cause in errors),
             is_exit=is_exit,
             has_loaded=progress.has_resumed(),
-            # The resume option stays a suspect as long as there is another value to try.
-            may_be_option=self._handover.trial.has_another_value,
+            may_be_option=self._handover.trial.is_first_suspect,
             is_from_argument=error is not None and self._is_from_argument(error),
             needed_checkpoints=frozenset(filter(Path.exists, self._checkpoints) if needs_checkpoints else ()),
         )

@@ -1,30 +1,65 @@
 """Reads from the *ledger*, the job's log of saves, how the attempts went in which zrun set the resume option."""
 
+from collections import defaultdict
 from typing import Final
 
 from zrun.core import env
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import own_errors
+from zrun.restart.script_saves.earlier_output.retries import RetryStage
 from zrun.restart.script_saves.option_tries import TryOutcome
 
 FILLED: Final = "option"
-"""A ledger event: zrun has filled in the option. Its `cause` says why that attempt was started."""
+"""A ledger event: zrun has filled in the option for the save of `saved_step`. `cause` is why that attempt began."""
 FAILED: Final = "option-failed"
-"""A ledger event: the script has not resumed with that value."""
+"""A ledger event: the script has not resumed with that value, which may be the `last` of its round.
+
+If the error shows no connection to the value, `place` identifies the lines that have raised it.
+"""
 
 
 def of_earlier_tries(entries: list[Entry], current_attempt: int) -> list[TryOutcome]:
     """Return one outcome for each such attempt, oldest first."""
-    causes_of_tries = {entry["attempt"]: entry["cause"] for entry in entries if entry["event"] == FILLED}
-    causes = causes_of_tries | {current_attempt: env.get(env.RESTART_CAUSE)}
-    events = {(entry["attempt"], entry["event"]) for entry in entries}
-    return [_outcome(attempt, events, next_cause=causes.get(attempt + 1, "")) for attempt in causes_of_tries]
+    tries = {entry["attempt"]: entry for entry in entries if entry["event"] == FILLED}
+    causes = {attempt: entry["cause"] for attempt, entry in tries.items()}
+    causes[current_attempt] = env.get(env.RESTART_CAUSE)
+    entries_by_attempt = defaultdict(list)
+    for entry in entries:
+        entries_by_attempt[entry["attempt"]].append(entry)
+    return [
+        _outcome(entries_by_attempt[attempt], entry.get("saved_step"), next_cause=causes.get(attempt + 1, ""))
+        for attempt, entry in tries.items()
+    ]
 
 
-def _outcome(attempt: int, events: set[tuple[int, str]], *, next_cause: str) -> TryOutcome:
-    if (attempt, FAILED) in events:
-        return TryOutcome.REFUSED
+def _outcome(entries: list[Entry], saved_step: int | None, *, next_cause: str) -> TryOutcome:
+    events = {entry["event"] for entry in entries}
+    if FAILED in events:
+        is_last = "option-given-up" in events or any(
+            entry["event"] == FAILED and entry.get("last") for entry in entries
+        )
+        return TryOutcome.GAVE_UP if is_last else TryOutcome.REFUSED
+    if "ignored" in events:  # the script has started over
+        return TryOutcome.GAVE_UP
     # RAISED marks an error that the script raises only once it has got past its set-up.
-    if (attempt, "stepped") in events or (attempt, own_errors.RAISED) in events:
+    if "stepped" in events or own_errors.RAISED in events:
         return TryOutcome.TRAINED
+    if saved_step is not None and has_opened(entries, saved_step):
+        return TryOutcome.OPENED
+    if any(entry["event"] == "set-up-failed" and entry["stage"] == RetryStage.ASIDE for entry in entries):
+        return TryOutcome.FOLDER_SUSPECTED
     return TryOutcome.DIED if next_cause.endswith(("crash", "hang")) else TryOutcome.STOPPED
+
+
+def has_opened(entries: list[Entry], saved_step: int) -> bool:
+    """Return whether an attempt with these entries has opened a file of the save of that step, on any rank."""
+    return any(entry["event"] in {"resumed", "read"} and entry.get("saved_step") == saved_step for entry in entries)
+
+
+def places_of_failures(entries: list[Entry]) -> list[set[str]]:
+    """Return the ranks' `place` for each attempt whose value has failed, oldest first. A missing one is ""."""
+    places_by_attempt = defaultdict(set)
+    for entry in entries:
+        if entry["event"] == FAILED:
+            places_by_attempt[entry["attempt"]].add(entry.get("place", ""))
+    return list(places_by_attempt.values())

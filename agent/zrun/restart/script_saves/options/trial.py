@@ -3,9 +3,16 @@
 zrun cannot know what an option such as `--resume` takes: a file, a folder or a keyword. So values.py lists candidates.
 If the script does not resume with one, the attempt ends with a *refusal*, an error that has zrun restart it with the
 next value. That attempt learns the outcome from the `entries` of the *ledger*, the job's log of saves.
+
+Once the script has opened the checkpoint, the value is right. An error after that is an ordinary crash, which may be
+chance, such as a lack of memory in the first step. An *export*, a save without the optimizer's state, gets one try.
 """
 
+import hashlib
 import re
+import traceback
+from functools import cached_property
+from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
@@ -15,7 +22,7 @@ from zrun.core.errors import ZrunError, message_of
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves.latest import Checkpoint
-from zrun.restart.script_saves.option_tries import Try, next_try
+from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
 from zrun.restart.script_saves.options import outcomes
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
@@ -45,17 +52,21 @@ class OptionTrial:
         """The option as zrun has filled it in, such as `--resume out/last.pt`. A refusal empties it again."""
         self._checkpoint: Checkpoint | None = None
         """The checkpoint for which that value stands."""
-        self._try = Try(0, last=True)
-        """Which candidate value this attempt passes, and whether it is the last one to try. `choose` sets it."""
+        self._try = Try(0, failed=0)
+        """Which candidate value this attempt passes. `choose` sets it."""
         self._count = 0
         """The number of candidate values."""
+
+    @cached_property
+    def _outcomes(self) -> list[TryOutcome]:
+        return outcomes.of_earlier_tries(self._entries, self._rank.attempt)
 
     def choose(self, count: int) -> int:
         """Return the index of the candidate value that this attempt passes, out of `count`.
 
         A value that has worked is kept, and a refused one gives way to the next.
         """
-        self._try = next_try(outcomes.of_earlier_tries(self._entries, self._rank.attempt), count)
+        self._try = next_try(self._outcomes, count)
         self._count = count
         return self._try.value
 
@@ -64,14 +75,14 @@ class OptionTrial:
         # A script may parse its arguments several times, but the value is announced only once.
         if self._rank.rank == 0 and arguments != self._filled:
             self._rank.say(f"restarting with {arguments}, the script's own resume option")
-            self._ledger.append(outcomes.FILLED, cause=env.get(env.RESTART_CAUSE))
+            self._ledger.append(outcomes.FILLED, cause=env.get(env.RESTART_CAUSE), saved_step=checkpoint.step)
         self._checkpoint = checkpoint
         self._filled = arguments
 
     def refusal(self, error: BaseException | None, *, has_read: bool) -> ZrunError | None:
         """The script has ended before its first step. Return the error to report if the option may be the cause.
 
-        `has_read` says whether the script has read the checkpoint.
+        `has_read` says whether the script has read any save of this job.
         """
         # A ResumeRiskError is zrun's own, and has its explanation already.
         if not self._filled or self._was_stopped(error) or isinstance(error, ResumeRiskError):
@@ -88,7 +99,44 @@ class OptionTrial:
         is_outage = error is not None and find_outage_of(error) is not None
         if is_outage or NOT_THE_SCRIPTS_FAULT.search(outcome):
             return None
-        return self._refuse(ZrunError, outcome, has_read=has_read)
+        if self._has_opened():
+            return self._refusal_of_opened(outcome)
+        place = self._place_if_unexplained(error)
+        is_last = not self._has_another_value and not self._may_repeat_first_value(place)
+        summary = f"the script did not resume with {self._filled}: {outcome}"
+        return self._refuse(ZrunError, summary, is_last=is_last, place=place)
+
+    def _has_opened(self) -> bool:
+        entries = [entry for entry in self._ledger.read() if entry["attempt"] == self._rank.attempt]
+        return self._checkpoint is not None and outcomes.has_opened(entries, self._checkpoint.step)
+
+    def _refusal_of_opened(self, outcome: str) -> ZrunError | None:
+        """Give up a save that the job can do without. A script that has resumed before may fail once with an export."""
+        may_be_chance = TryOutcome.TRAINED in self._outcomes and self._outcomes[-1] is not TryOutcome.OPENED
+        if not self._can_go_on_without() or (may_be_chance and not self._can_fall_back_to_state()):
+            return None
+        summary = f"with {self._filled}, the script read its checkpoint but took no step: {outcome}"
+        return self._refuse(ZrunError, summary, is_last=True)
+
+    def _place_if_unexplained(self, error: BaseException | None) -> str:
+        """Identify the lines that have raised. Return "" if the script has exited, or its error names the save."""
+        if error is None or isinstance(error, SystemExit) or self._checkpoint is None:
+            return ""
+        if re.search(rf"\b{re.escape(Path(self._checkpoint.path).name)}\b", message_of(error)):
+            return ""
+        lines = [(frame.name, frame.line) for frame in traceback.extract_tb(error.__traceback__)]
+        return hashlib.sha256(ascii((type(error).__name__, lines)).encode()).hexdigest()[:16]
+
+    def _may_repeat_first_value(self, place: str) -> bool:
+        """Whether the round's first try may have failed by chance, which must not end a job.
+
+        That is so if its error has not named the save, and has not come again. `place` is that of this attempt's error.
+        """
+        if self._is_untried_export or self._try.failed >= self._count:
+            return False
+        places = [*outcomes.places_of_failures(self._entries), {place}]
+        first, *later = places[-self._try.failed - 1 :]
+        return "" not in first and all(map(first.isdisjoint, later))
 
     def _was_stopped(self, error: BaseException | None) -> bool:
         """Whether the script has ended because of Ctrl-C, or has exited after it was asked to stop."""
@@ -105,35 +153,45 @@ class OptionTrial:
         return self._filled
 
     @property
-    def has_another_value(self) -> bool:
-        """Whether zrun has filled in the option, and a restart could try another value."""
-        return bool(self._filled) and self._count > 1 and not self._try.last
+    def _is_untried_export(self) -> bool:
+        """Whether the save is an export, and the script has never resumed through its option."""
+        return self._checkpoint is not None and self._checkpoint.is_export and TryOutcome.TRAINED not in self._outcomes
+
+    @property
+    def _has_another_value(self) -> bool:
+        return self._try.failed < self._count - 1 and not self._is_untried_export
+
+    @property
+    def is_first_suspect(self) -> bool:
+        """Whether an early error is put down to zrun's value, before anything else such as the output folder."""
+        is_confirmed = self._outcomes[-1:] == [TryOutcome.OPENED]
+        return bool(self._filled) and (self._is_untried_export or (self._has_another_value and not is_confirmed))
 
     def refusal_of_ignored(self) -> ZrunError | None:
         """The script trains without its checkpoint. Return the error to raise if another value may make it load."""
-        if not self.has_another_value:
+        if not self._filled or not (self._has_another_value or self._may_repeat_first_value("")):
             return None
-        return self._refuse(ResumeRiskError, "it began training without reading the checkpoint")
+        summary = f"the script did not resume with {self._filled}: it began training without reading the checkpoint"
+        return self._refuse(ResumeRiskError, summary, is_last=False)
 
-    def _refuse(self, error_class: type[ZrunError], outcome: str, *, has_read: bool = False) -> ZrunError:
+    def _refuse(self, error_class: type[ZrunError], summary: str, *, is_last: bool, place: str = "") -> ZrunError:
         """Record that this value has failed, and return the error that ends the attempt.
 
         After the last value, a job falls back to zrun's state, or starts over if the save lacks the optimizer's state.
         Otherwise it fails, and keeps its checkpoint.
         """
-        can_go_on = self._can_fall_back_to_state() or (self._checkpoint is not None and self._checkpoint.is_export)
-        is_final = self._try.last and not can_go_on
-        summary = f"the script did not resume with {self._filled}"
-        if has_read:  # the error may come from the load, or be a bug of the code that follows it
-            summary = f"with {self._filled}, the script read its checkpoint but took no step"
-        error = error_class(f"{summary}: {outcome}", self._ask_for_arguments() if is_final else "")
+        is_final = is_last and not self._can_go_on_without()
+        error = error_class(summary, self._ask_for_arguments() if is_final else "")
         error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
 
-        if self._try.last and can_go_on:
+        if is_last and not is_final:
             self._ledger.append(OPTION_GIVEN_UP)
-        self._ledger.append(outcomes.FAILED)
+        self._ledger.append(outcomes.FAILED, last=is_last, place=place)
         self._filled = ""
         return error
+
+    def _can_go_on_without(self) -> bool:
+        return self._can_fall_back_to_state() or (self._checkpoint is not None and self._checkpoint.is_export)
 
     def _can_fall_back_to_state(self) -> bool:
         """Whether the job can fall back to zrun's own state.

@@ -150,7 +150,7 @@ class Resumption:
             return None
         if succeeded:
             self._end_warm_up(DecisionPoint.END, comparable=True)
-        elif self._handover.trial.has_another_value:  # the error may come from a load that follows the warm-up
+        elif self._handover.trial.is_first_suspect:  # the error may come from a load that follows the warm-up
             return self._handover.trial.refusal(error, has_read=False)
         return None
 
