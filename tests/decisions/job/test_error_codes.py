@@ -10,6 +10,7 @@ from zrun.agent.decisions import events
 from zrun.agent.decisions.attempt.rank_failure import failure_of
 from zrun.agent.decisions.node import MAX_SHIM_DEATHS
 from zrun.agent.decisions.rank import WorkerRecord
+from zrun.cli.output.verdict import format_verdict
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.errors import CheckpointError, ZrunError
@@ -17,7 +18,9 @@ from zrun.decisions.events import RankEnded
 from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.root_cause.hardware import attribute_to_hardware
 from zrun.decisions.views.cache import attempt_summary
+from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.incidents import no_wall_clock
+from zrun.decisions.views.status import verdict_view
 from zrun.watch.errors.report import describe
 
 ASSERT = "CUDA error: device-side assert triggered\nCUDA kernel errors might be asynchronously reported"
@@ -68,6 +71,21 @@ def test_the_values_of_a_resume_option_are_tried_for_free_until_none_is_left():
     job = after(*refusals, refusal(ErrorCode.OPTION_EXHAUSTED))
     assert (job.state, job.attempt) == ("FAILED", 7)
     assert "--restart-args" in job.incidents[-1].hint
+
+
+def test_a_verdict_leads_with_the_fault_before_the_tries_of_a_resume_option():
+    tries = map(refusal, [ErrorCode.OPTION_REFUSED, ErrorCode.OPTION_EXHAUSTED])
+    job = after(reported(ValueError("a truncated image"), step=25), *tries)
+    title = format_verdict(decode_status(verdict_view(job)), "/runs/one")[0]
+    assert "FAILED: rank 1 raised ValueError: a truncated image" in title
+    assert job.reason.startswith(job.incidents[0].headline)
+    assert job.reason.endswith("in attempt 2, the script did not resume")
+
+
+def test_a_refused_class_is_not_retried_and_gets_its_own_advice():
+    job = after(refusal(ErrorCode.CLASS_REFUSED))
+    assert (job.state, job.attempt) == ("FAILED", 1)
+    assert "add_safe_globals" in job.incidents[-1].hint
 
 
 def test_a_refused_resume_of_a_loop_is_no_crash_and_no_restart():

@@ -12,6 +12,7 @@ class ErrorCode(StrEnum):
     RESUME_RISK = "resume-risk"
     OPTION_REFUSED = "resume-option-refused"
     OPTION_EXHAUSTED = "resume-option-exhausted"
+    CLASS_REFUSED = "checkpoint-class-refused"
     LOOP_REFUSED = "loop-resume-refused"
     SET_UP_RETRIED = "set-up-retried"
     COMMAND_FAILED = "command-failed"

@@ -32,6 +32,7 @@ from zrun.decisions.job.recovery.bad_data import (
 )
 from zrun.decisions.job.recovery.budgets import charge_restart_budgets
 from zrun.decisions.job.recovery.decision import Decision
+from zrun.decisions.job.recovery.option_tries import leading_incident
 from zrun.decisions.job.recovery.restart_policy import decide
 from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.recovery.save_wait import advise_grace
@@ -167,7 +168,8 @@ def _apply_decision(context: EventContext, attempt: AttemptRecord, incident: Inc
     context.update_incident(incident)
 
     if not decision.restart:
-        end_job_after_persisting(context, Conclusion(Stage.FAILED, f"{incident.headline}: {decision.reason}"))
+        cause = leading_incident(context.job, incident)
+        end_job_after_persisting(context, Conclusion(Stage.FAILED, f"{cause.headline}: {decision.reason}"))
         return
     if decision.backoff_s > 0:
         context.set_timer(BACKOFF, decision.backoff_s)

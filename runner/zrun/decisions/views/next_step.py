@@ -7,6 +7,7 @@ and is continued by repeating that command. `for_torchrun_form` rewrites a hint 
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
+from zrun.decisions.job.recovery.option_tries import leading_incident
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.checkpoints import saved_view
@@ -87,4 +88,4 @@ def fatal_incident(job: Job) -> int | None:
         return None
     if job.latest_attempt and job.latest_attempt.fatal_risk:
         return None
-    return job.incidents[-1].number
+    return leading_incident(job, job.incidents[-1]).number

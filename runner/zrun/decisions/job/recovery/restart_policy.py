@@ -16,6 +16,7 @@ from zrun.decisions.job.recovery.batch_strikes import steps_to_synchronize
 from zrun.decisions.job.recovery.budgets import decide_by_budget
 from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.lasting_failures import decide_by_blame
+from zrun.decisions.job.recovery.option_tries import describe_tries, find_failure
 from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, describe_end_of_wait
 from zrun.decisions.job.recovery.restart_rules import Match, first_match
 from zrun.decisions.job.recovery.retry_save import ended_in_retry_save
@@ -43,6 +44,10 @@ _MAX_OPTION_TRIES: Final = 8
 _OPTION_HINT: Final = (
     "fix the error if it is the script's own; otherwise tell zrun how the script resumes, with --restart-args or "
     "restart.args, or set checkpoint.resume=never to start over"
+)
+_CLASS_HINT: Final = (
+    "allow it with torch.serialization.add_safe_globals before the load{at}, or pass weights_only=False there if you "
+    "trust the file"
 )
 _OBSERVE_HINT: Final = "launch it without --observe to have faults restarted"
 _APPEND_HINT: Final = "if the script skips finished work, allow restarts with --max-restarts or restart.max_restarts"
@@ -224,9 +229,11 @@ def _decide_for_final_error(job: Job, spec: JobSpec, incident: Incident, verdict
 
 def _decide_for_resume_option(job: Job, incident: Incident) -> Decision | None:
     """Decide for a script that has failed with zrun's value for an option like `--resume`. Each attempt tries one."""
+    if failure := find_failure(incident, ErrorCode.CLASS_REFUSED):
+        hint = _CLASS_HINT.format(at=f" at {failure.where}" if failure.where else "")
+        return Decision(restart=False, reason="not retried: the load would fail again", hint=hint)
     if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
-        reason = "not retried: the script has taken no step with any of zrun's values for its resume option"
-        return Decision(restart=False, reason=reason, hint=_OPTION_HINT)
+        return Decision(restart=False, reason=describe_tries(job, incident), hint=_OPTION_HINT)
     # At the limit, the failure counts as an ordinary crash, and so uses a restart.
     refused_values = sum(_has_code(other, ErrorCode.OPTION_REFUSED) for other in job.incidents[-_MAX_OPTION_TRIES:])
     if _has_code(incident, ErrorCode.OPTION_REFUSED) and refused_values < _MAX_OPTION_TRIES:

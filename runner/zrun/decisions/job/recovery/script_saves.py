@@ -35,7 +35,7 @@ def use_of_script_save(job: Job, event: ScriptSaved) -> Use:
         if attempt.started_over:
             return Use.IGNORED
         failures = job.incidents[attempt.incident - 1].failures if attempt.incident is not None else []
-        if any(failure.code == ErrorCode.OPTION_EXHAUSTED for failure in failures):
+        if any(failure.code in (ErrorCode.OPTION_EXHAUSTED, ErrorCode.CLASS_REFUSED) for failure in failures):
             return Use.REFUSED
         if has_loaded_since(attempt, event):
             return Use.LOADED
