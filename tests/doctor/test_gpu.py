@@ -40,7 +40,7 @@ def check(tmp_path):
     def spec_with(*overrides):
         return GpuRuns(tmp_path, find_rank_packages()["worker"], None, overrides).spec
 
-    def judge(*overrides, gpus=2, torchrun=(), plain=(), session=None):
+    def judge(*overrides, gpus=2, torchrun=(), plain=(), session=None, exit_s=0.5):
         def take(outcomes):
             return outcomes.pop(0) if len(outcomes) > 1 else outcomes[0]
 
@@ -51,6 +51,9 @@ def check(tmp_path):
 
             def node_check(self, _gpus):
                 return Outcome()
+
+            def time_kill(self, _pinned_bytes):
+                return Outcome(pinning={"unpinned_exit_s": 0.3, "exit_s": exit_s})
 
             def under_torchrun(self, _ranks):
                 return take(references)
@@ -83,6 +86,7 @@ def test_a_healthy_machine_takes_two_runs_under_zrun(check):
         ({"plain": [replace(trained(), pinning={})]}, "pinning", "problem", "disable_hooks=pinning"),
         ({"plain": [replace(trained(), pinning=PINNED | {"child_bytes": 2 * GIB})]}, "pinning", "problem", "=pinning"),
         ({"plain": [replace(trained(), pinning=PINNED | {"seconds": 9})]}, "pinning", "warning", "=pinning"),
+        ({"exit_s": 1.0}, "exit", "warning", "=pinning"),
         ({"session": recovered(["crash"])}, "hang", "problem", "on_hang=notify"),
         ({"session": recovered(["oom", "hang"])}, "kill", "problem", "standby.enabled=false"),
         ({"session": replace(recovered(), ranks=())}, "hang", "problem", "communicator-abort"),

@@ -52,6 +52,7 @@ def test_one_gpu_is_checked_from_a_notebook_cell_and_the_report_names_nothing_pr
     report = (tmp_path / "zrun-gpu-report.txt").read_text()
     assert report in done.stdout
     assert "1 x Null H100" in report
+    assert "exit: a killed process exits in" in report
     assert "note    peers: not tested" in report
     assert all(f"ok      {name}:" in report for name in ("weights", "kill", "hang", "resume", "contexts")), report
     private = {token, getpass.getuser(), socket.gethostname(), str(tmp_path), sys.prefix}

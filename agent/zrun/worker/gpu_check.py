@@ -1,9 +1,10 @@
-"""The script of `zrun doctor --gpu`: `gpu_check.py MODE FOLDER [FAULT...]`. Ranks write what they saw to FOLDER.
+"""The script of `zrun doctor --gpu`: `gpu_check.py MODE FOLDER [ARG...]`. Ranks write what they saw to FOLDER.
 
     describe    Lists the GPUs, in one process.
     plain       Trains an unedited DDP model. It imports nothing from zrun, so it also runs under torchrun.
     pin         The same. Then rank 0 copies a large tensor to pinned memory, and forks as a DataLoader does.
-    session     The same training under `Session`. In each attempt, the last rank suffers the next of the faults.
+    exit        Times the kill of a process that has pinned ARG bytes, and of one that has pinned none.
+    session     The same training under `Session`. In each attempt, the last rank suffers the next fault in ARG.
 
 Without a GPU it trains on the CPU, which lets the tests check its arithmetic.
 """
@@ -11,6 +12,8 @@ Without a GPU it trains on the CPU, which lets the tests check its arithmetic.
 import ctypes
 import hashlib
 import json
+import mmap
+import multiprocessing
 import os
 import signal
 import statistics
@@ -32,6 +35,9 @@ _HANG_CYCLES: Final = 300 * 10**9
 """Two to four minutes, so that the GPU comes back by itself if nothing ends the rank."""
 _PIN_BYTES: Final = 5 << 29
 """2.5 GiB, so that the check finds the Linux kernels that refuse to pin more than 2 GiB at once."""
+_PIECE_BYTES: Final = 1 << 30
+_HOLD_S: Final = 60.0
+"""A process that waits for its kill ends by itself after this long."""
 
 
 class CheckTraining:
@@ -142,7 +148,39 @@ def _private_bytes_of_a_child() -> int:
         os.waitpid(child, 0)
 
 
-def main(mode: str, folder: Path, faults: list[str]) -> None:
+def _time_kill(size: int) -> float:
+    """Return how long a killed child needs to exit, if it has pinned `size` bytes that outlive it, as snapshots do."""
+    pieces = [mmap.mmap(-1, min(_PIECE_BYTES, size - start)) for start in range(0, size, _PIECE_BYTES)]
+    context = multiprocessing.get_context("fork")
+    is_ready = context.Event()
+
+    def hold() -> None:
+        torch.empty(1, device="cuda")
+        for piece in pieces:
+            data = torch.frombuffer(piece, dtype=torch.uint8).fill_(1)
+            runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
+            torch.cuda.check_error(int(runtime.cudaHostRegister(data.data_ptr(), data.nbytes, 0)))
+        is_ready.set()
+        time.sleep(_HOLD_S)
+
+    child = context.Process(target=hold, daemon=True)
+    child.start()
+    while not is_ready.wait(0.1):
+        if not child.is_alive():
+            sys.exit("the process has ended before its kill")
+    killed_at = time.perf_counter()
+    child.kill()
+    child.join()
+    return time.perf_counter() - killed_at
+
+
+def main(mode: str, folder: Path, arguments: list[str]) -> None:
+    if mode == "exit":
+        size = int(arguments[0])
+        unpinned_s = min(_time_kill(0) for _ in range(2))
+        pinned_s = min(_time_kill(size) for _ in range(2))
+        (folder / "pinning.json").write_text(json.dumps({"unpinned_exit_s": unpinned_s, "exit_s": pinned_s}))
+        return
     if mode == "describe":
         usable = torch.cuda.is_available() and dist.is_nccl_available()
         names = [torch.cuda.get_device_name(gpu) for gpu in range(torch.cuda.device_count() if usable else 0)]
@@ -150,7 +188,7 @@ def main(mode: str, folder: Path, faults: list[str]) -> None:
         return
 
     training = CheckTraining()
-    observations = _train_in_session(training, faults) if mode == "session" else training.run(range(1, STEPS + 1))
+    observations = _train_in_session(training, arguments) if mode == "session" else training.run(range(1, STEPS + 1))
     (folder / f"rank-{training.rank}.json").write_text(json.dumps(observations))
     dist.destroy_process_group()
     if mode == "pin" and training.rank == 0 and training.device.type == "cuda":

@@ -24,6 +24,10 @@ _SLOWER_BY: Final = 0.03
 _SLOWER_BY_S: Final = 0.0005
 """A step counts as slower only if it exceeds both the relative and the absolute margin, also in a repeated run."""
 _SLOW_PINNING_S_PER_GIB: Final = 2.0
+_LARGE_SNAPSHOTS_BYTES: Final = 250e9
+"""About what a node pins for a model with 8 billion parameters."""
+_SLOW_EXIT_S: Final = 60.0
+"""Slurm's default UnkillableStepTimeout, after which it drains the node."""
 
 # The remedies that are shown with a failed check.
 _NO_DEVICE_CALLS: Final = "--set disable_hooks=gpu keeps zrun from calling into the GPU's driver"
@@ -43,6 +47,7 @@ class Runs(Protocol):
     spec: JobSpec
 
     def node_check(self, gpus: int) -> Outcome: ...
+    def time_kill(self, pinned_bytes: int) -> Outcome: ...
     def under_torchrun(self, ranks: int) -> Outcome: ...
     def under_zrun(self, ranks: int, mode: str, faults: Sequence[str] = ()) -> Outcome: ...
 
@@ -77,6 +82,8 @@ def check_gpus(runs: Runs, gpus: int) -> Iterator[CheckResult]:
             yield _judge_pinning(plain)
         else:
             yield _skipped("pinning", "pinning is off")
+        if pins and plain.pinning.get("pinned"):
+            yield _check_exit(runs, plain.pinning["bytes"])
 
     faults = _possible_faults(runs.spec)
     session = runs.under_zrun(gpus, "session", faults)
@@ -181,6 +188,24 @@ def _judge_pinning(outcome: Outcome) -> CheckResult:
             "pinning", Severity.WARNING, f"{text}; steps may be slow while zrun pins memory", _NO_PINNING
         )
     return CheckResult("pinning", Severity.OK, text)
+
+
+def _check_exit(runs: Runs, pinned_bytes: int) -> CheckResult:
+    """Time a kill. The driver must unpin a rank's snapshots before the next attempt can have its GPU."""
+    outcome = runs.time_kill(pinned_bytes)
+    if not outcome.pinning:
+        return _skipped("exit", f"a kill could not be timed: {outcome.error}")
+
+    exit_s = outcome.pinning["exit_s"]
+    unpinned_s = outcome.pinning["unpinned_exit_s"]
+    large_s = unpinned_s + max(0.0, exit_s - unpinned_s) * _LARGE_SNAPSHOTS_BYTES / pinned_bytes
+    text = (
+        f"a killed process exits in {unpinned_s:.2f} s, and in {exit_s:.2f} s with {pinned_bytes / (1 << 30):.1f} GiB "
+        f"pinned; at that rate, {_LARGE_SNAPSHOTS_BYTES / 1e9:.0f} GB of snapshots delay a restart by {large_s:.0f} s"
+    )
+    if large_s > _SLOW_EXIT_S:
+        return CheckResult("exit", Severity.WARNING, text, _NO_PINNING)
+    return CheckResult("exit", Severity.OK, text)
 
 
 # The run with a Session and faults

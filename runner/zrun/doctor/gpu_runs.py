@@ -34,7 +34,7 @@ class Outcome:
     ranks: Sequence[Mapping[str, Any]] = ()
     """What each rank has observed, from its `rank-N.json`."""
     pinning: Mapping[str, Any] = field(default_factory=dict)
-    """The result of the attempt to pin host memory. Only the mode `pin` has one."""
+    """The result of the attempt to pin host memory. Only the modes `pin` and `exit` have one."""
     verdict: Mapping[str, Any] = field(default_factory=dict)
     """The job's final report. Only a run under zrun has one."""
 
@@ -120,6 +120,13 @@ class GpuRuns:
         settings = [part for setting in (*self._overrides, *own_settings) for part in ("--set", setting)]
         command = [*_ZRUN, "launch", str(self._job_file), "--on", "local", "--run-dir", str(place / "runs"), *settings]
         return _collect(place, ranks, self._run(place, [[*command, "--", mode, str(place), *faults]]))
+
+    def time_kill(self, pinned_bytes: int) -> Outcome:
+        """Kill a process on the first GPU, with and without pinned memory, and time its exit."""
+        place = self._new_run_folder("exit")
+        return _collect(
+            place, 0, self._run(place, [[self._python, self._script, "exit", str(place), str(pinned_bytes)]])
+        )
 
     def _new_run_folder(self, name: str) -> Path:
         """Create the folder for the next run's logs and results."""
