@@ -12,6 +12,7 @@ from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.directory import CONTROL, folder_name, scan
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
+from zrun.state.disk.write_errors import is_full
 
 Warn = Callable[[str], None]
 
@@ -58,7 +59,11 @@ def move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath
     """
     # A *draft* is a checkpoint that is not committed yet. Commit a finished one now, so that it can be moved too.
     # Otherwise the restore would commit it, and resume from there.
-    drafts.commit_finished(directory, job)
+    try:
+        drafts.commit_finished(directory, job)
+    except OSError as error:
+        if not is_full(error):
+            raise
     # A checkpoint without a readable manifest could be this job's too.
     job_checkpoints = [
         checkpoint
@@ -73,6 +78,7 @@ def move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath
         )
 
     later = [checkpoint.path for checkpoint in job_checkpoints if checkpoint.step > step]
+    later += {draft.folder for draft, _ in drafts.find_finished(directory, job)} - {*later}  # left by a full disk
     target = directory / CONTROL / f"after-{folder_name(step)}.{secrets.token_hex(3)}"
     for path in later:
         get_storage(directory).move(path, target / path.name)

@@ -3,6 +3,7 @@
 All ranks raise if the storage cannot be listed, has lost the job's checkpoints, or holds those of another run.
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -11,10 +12,11 @@ from zrun.core.errors import CheckpointError, StoreError, UnreadableError
 from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import drafts
-from zrun.formats.checkpoint.directory import claimed_resume_steps, newest_resume_step, scan
+from zrun.formats.checkpoint.directory import claimed_resume_steps, newest_complete, newest_resume_step, scan
 from zrun.state.disk import commit
 from zrun.state.disk.candidates import CheckpointFolder, find_candidates
 from zrun.state.disk.fencing import read_owners
+from zrun.state.disk.write_errors import explain_error, is_full
 from zrun.watch.rank.consensus import Consensus
 
 FRESH_HINT: Final = "start over with --fresh, or select a checkpoint with checkpoint.resume: PATH"
@@ -40,6 +42,7 @@ def list_on_all_ranks(
     committed: int | None,
     *,
     ignore_other_jobs: bool,
+    warn: Callable[[str], None],
 ) -> tuple[list[CheckpointFolder], bool]:
     """Return the checkpoints in the order in which to try them, and whether the newest attempt started from scratch.
 
@@ -51,12 +54,14 @@ def list_on_all_ranks(
     if consensus.rank == 0:
         try:
             survey = reads.retry(
-                partial(_survey, job, directory, start_from, committed, ignore_other_jobs=ignore_other_jobs)
+                partial(_survey, job, directory, start_from, committed, warn, ignore_other_jobs=ignore_other_jobs)
             )
         except StoreError as error:
             problem = f"{error} ({error.hint})" if error.hint else str(error)
         except OSError as error:
             problem = f"cannot list {error.filename or directory}: {error.strerror or error}"
+            if is_full(error):
+                problem = f"cannot complete the newest checkpoint: {explain_error(error, directory)}"
     survey_fields, problem = consensus.broadcast_from_rank_zero([survey, problem])
     if problem is not None:
         raise UnreadableError(problem)
@@ -77,16 +82,33 @@ def list_on_all_ranks(
 
 
 def _survey(
-    job: str, directory: StoragePath, start_from: StoragePath | None, committed: int | None, *, ignore_other_jobs: bool
+    job: str,
+    directory: StoragePath,
+    start_from: StoragePath | None,
+    committed: int | None,
+    warn: Callable[[str], None],
+    *,
+    ignore_other_jobs: bool,
 ) -> _Survey:
     # First finish what a crash has interrupted: a checkpoint's replacement, or the commit of written files.
     commit.recover_replaced(directory)
-    drafts.commit_finished(directory, job)
+    _commit_draft(directory, job, warn)
     return _Survey(
         candidates=find_candidates(directory, start_from, job, ignore_other_jobs=ignore_other_jobs),
         started_fresh=newest_resume_step(claimed_resume_steps(directory)) == 0,
         missing=describe_missing(directory, committed, job),
     )
+
+
+def _commit_draft(directory: StoragePath, job: str, warn: Callable[[str], None]) -> None:
+    """Commit a finished draft. On a full disk, give it up for an older checkpoint, but never to start over."""
+    try:
+        drafts.commit_finished(directory, job)
+    except OSError as error:
+        if not is_full(error) or not newest_complete(directory, job):
+            raise
+        for draft, _ in drafts.find_finished(directory, job):
+            warn(f"{draft.folder.name} skipped: the disk has no space to complete it")
 
 
 def describe_missing(directory: StoragePath, committed: int | None, job: str) -> str:

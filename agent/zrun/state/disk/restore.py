@@ -64,7 +64,13 @@ class Restorer:
         checkpoint is left.
         """
         candidates, started_fresh = list_on_all_ranks(
-            self._consensus, self._job, directory, start_from, committed, ignore_other_jobs=ignore_other_jobs
+            self._consensus,
+            self._job,
+            directory,
+            start_from,
+            committed,
+            ignore_other_jobs=ignore_other_jobs,
+            warn=self._warn,
         )
         skipped: list[dict[str, str]] = []
         for candidate in candidates:
@@ -202,7 +208,13 @@ class Restorer:
         """
         try:
             candidates, _ = list_on_all_ranks(
-                self._consensus, self._job, directory, start_from, None, ignore_other_jobs=ignore_other_jobs
+                self._consensus,
+                self._job,
+                directory,
+                start_from,
+                None,
+                ignore_other_jobs=ignore_other_jobs,
+                warn=self._warn,
             )
         except UnreadableError:
             raise
