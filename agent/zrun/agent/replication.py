@@ -98,6 +98,8 @@ class JobMirrors:
         # A mirror frees the snapshots of all ranks but these: this node's own, and those of its sources.
         kept_ranks = set(state.record.workers).union(*(source.ranks for source in self._sources))
         mirrored_step = snapshot.step if snapshot else 0  # a node without a source must not lower the job's minimum
+        heartbeats = (worker.heartbeat for worker in state.record.workers.values())
+        kept_step = min((heartbeat.kept_step for heartbeat in heartbeats if heartbeat is not None), default=0)
         wait_s = 0.0
         why_missing = ""
         # An earlier attempt may have had more sources, whose mirrors are now left over.
@@ -106,7 +108,7 @@ class JobMirrors:
             # The node is short of memory, and is giving up its mirrors.
             if job.memory.is_freeing(Use.MIRRORS):
                 mirror.pace.record_mirrors_freed()
-            mirror.pace.observe(snapshot.step if snapshot else None, now)
+            mirror.pace.observe(snapshot.step if snapshot else None, now, kept_step)
 
             mirrored_step = min(mirrored_step, mirror.pace.usable_step)
             wait_s = max(wait_s, mirror.pace.wait_s(now))
@@ -115,7 +117,7 @@ class JobMirrors:
 
         # A mirror is of use only while the ranks still hold the same step, so their next snapshot waits for it.
         if job.attempt is not None:
-            job.attempt.heartbeats.delay_snapshots(now + wait_s)
+            job.attempt.heartbeats.delay_snapshots(now + wait_s, mirrored_step if self._sources else 0)
         if _shares_checkpoints(job):  # otherwise no mirror outlives the loss of the first node
             job.mirrored_step = mirrored_step
         return why_missing

@@ -107,3 +107,14 @@ def test_a_mirror_is_usable_while_the_own_ranks_hold_its_step():
 
     pace.observe(30, 3.0)
     assert pace.usable_step == 0
+
+
+@pytest.mark.parametrize("mirrored", [[10], [10, 20]])
+def test_the_older_mirror_stays_usable_if_a_save_replaces_the_newer_snapshot(mirrored):
+    pace = MirrorPace()
+    for step in (10, 20):
+        pace.observe(step, step)
+        pace.record_sync(step if step in mirrored else None, step)
+    pace.observe(25, 25.0, kept_step=10)
+    assert pace.usable_step == 10
+    assert pace.wait_s(26.0) > 0

@@ -266,3 +266,19 @@ def test_nodes_keep_each_others_copies_in_a_ring() -> None:
         ("b", 4001, range(2, 4)),
     ]
     assert find_sources(LaunchPlan(2, 0, 1, 2, "m", 1, peers[:1], key="k"), 2) == []
+
+
+def test_a_mirror_is_kept_for_as_long_as_its_original(shim: Callable[[str], Shim]) -> None:
+    source, holder = shim("a"), shim("b")
+    source.make(0)
+    holder.make(0)
+
+    def ask(port: int) -> None:
+        for kind, step in (("slot-a", 10), ("slot-b", 20), ("slot-b", 25)):
+            source.put(0, kind, step)
+            sync_snapshots(
+                MirrorSource("a", "127.0.0.1", port, KEY, range(1), 1), str(holder.folder), (), lambda: 1 << 30
+            )
+
+    served(source.folder, ask)
+    assert {slot.header["step"] for kind in SNAPSHOT_SLOTS if (slot := read_sealed(holder.path(0, kind)))} == {10, 25}

@@ -7,6 +7,9 @@ import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.e2e.hosts.conftest import SWITCH
 
+from zrun.core.host import procfs
+from zrun.core.ipc.snapshots import list_snapshot_files, read_sealed
+
 pytestmark = [pytest.mark.e2e, pytest.mark.system("root", "ip", "nsenter", "tc"), pytest.mark.timeout(600)]
 LIMIT_BYTES_PER_S = 5_000_000
 
@@ -62,3 +65,34 @@ def test_snapshots_wait_for_a_slow_mirror_which_is_reported_until_it_exists(make
     assert job.finish() == 0, job.story()
     resumed = job.verdict["attempts"][1]["resumed_from"]
     assert (resumed["tier"], resumed["step"]) == ("peer", mirrored_step), job.story()
+
+
+@pytest.mark.long
+def test_a_requested_save_keeps_the_only_mirrored_snapshot(make_hosts):
+    hosts = make_hosts("a", "b")
+    throttle(hosts, 1_000_000)
+    hosts.all_here()
+    job = hosts.job(f"{SCRIPTS / 'ballast.py'} 16", every=100_000, memory="auto")
+    job.start()
+    job.wait_for_step(1)
+
+    def step_with_only_mirror():
+        point = job.status()["resume_point"] or {}
+        step = (point.get("after_node_loss") or {}).get("step") or 0
+        return step if step < (point.get("step") or 0) else 0
+
+    mirrored_step = job.until("a snapshot that is newer than the mirror", step_with_only_mirror, 240)
+    hosts.tell("save")
+    job.until("the save", lambda: any(one["step"] and one["tier"] == "disk" for one in job.status()["checkpoints"]))
+    shims = [
+        pid
+        for pid in procfs.pids()
+        if f"--job\0{job.run_dir.name}\0--boot".encode() in procfs.read_proc(pid, "cmdline")
+    ]
+    slots = [
+        path for pid in shims for kinds in list_snapshot_files(f"/proc/{pid}/fd").values() for path in kinds.values()
+    ]
+    headers = [slot.header for path in slots if (slot := read_sealed(path))]
+    assert sorted(header["rank"] for header in headers if header["step"] == mirrored_step) == [0, 0, 1, 1]
+    (hosts.folder / "finish").touch()
+    assert job.finish() == 0, job.story()

@@ -1,9 +1,11 @@
 """A Session with its memory tier, over several attempts in one process."""
 
+import errno
 import mmap
 import os
 import shutil
 import threading
+import time
 from contextlib import suppress
 from unittest.mock import Mock
 
@@ -17,11 +19,13 @@ from zrun.core.ipc.heartbeat import RankMemory, StopKind, create_heartbeat
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
+from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, read_sealed
+from zrun.formats.checkpoint.drafts import Draft
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import save
 from zrun.state.saves.saving import CheckpointManager
 from zrun.state.snapshot.files import Node
+from zrun.state.snapshot.persist import persist_newest
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Slot
 from zrun.state.tensors.staging import StagingBuffers
@@ -399,3 +403,44 @@ def test_without_free_memory_training_continues_with_one_warning(train, monkeypa
     monkeypatch.setattr("zrun.state.tensors.allowance.free_memory", lambda: 0)
     assert train() == (0, 12)
     assert capsys.readouterr().err.count("no snapshot could be taken") == 1
+
+
+@pytest.mark.parametrize(("mirrored_step", "held"), [(1, {1, 3}), (2, {2, 3}), (0, {2, 3})])
+def test_a_save_leaves_the_only_mirrored_snapshot_alone(train, tmp_path, monkeypatch, mirrored_step, held):
+    monkeypatch.setattr("zrun.state.memory.preparation._BRIEF_S", 60)
+
+    def in_step(step):
+        if step == 3:
+            HeartbeatReader(tmp_path / "heartbeat-1").delay_snapshots(time.monotonic() + 600, mirrored_step)
+
+    train((4, "before"), in_step=in_step, memory_every="auto", save_every_steps=1)
+    assert {read_sealed(str(tmp_path / kind)).header["step"] for kind in SNAPSHOT_SLOTS} == held
+    assert HeartbeatReader(tmp_path / "heartbeat-1").read().kept_step == min(held)
+    assert train() == (3, 12)
+
+
+def leave_draft_on_full_disk(tmp_path, patch):
+    """Write the snapshot up to its manifest, and then lose the memory."""
+    patch.setattr(Draft, "_create_manifest", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(OSError, match="No space"):
+        persist_newest(tmp_path / "checkpoints", "local", "local", 0)
+    for kind in SNAPSHOT_SLOTS:
+        os.truncate(tmp_path / kind, 0)
+
+
+@pytest.mark.parametrize("rollback_step", [None, 6])
+def test_a_finished_draft_on_a_full_disk_gives_way_to_a_checkpoint(train, tmp_path, monkeypatch, capsys, rollback_step):
+    train((10, "before"), save_every_steps=6)
+    leave_draft_on_full_disk(tmp_path, monkeypatch)
+    assert train(rollback_step=rollback_step) == (6, 12)
+    assert ("were moved" if rollback_step else "no space to complete it") in capsys.readouterr().err
+    assert not list(tmp_path.glob("checkpoints/*.tmp"))
+
+
+def test_a_finished_draft_with_all_the_work_waits_for_space(train, tmp_path, monkeypatch):
+    train((10, "before"))
+    with monkeypatch.context() as patch:
+        leave_draft_on_full_disk(tmp_path, patch)
+        with pytest.raises(CheckpointError, match="cannot complete the newest checkpoint: disk full"):
+            train()
+    assert train() == (8, 12)

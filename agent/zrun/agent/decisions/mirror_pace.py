@@ -25,7 +25,7 @@ _REPORT_AFTER_S: Final = 10.0
 class MirrorPace:
     """The pace of one attempt's mirrors on one node.
 
-    A mirror helps only while the other nodes hold a snapshot of the same step, and they hold their newest two. So the
+    A mirror helps only while the other nodes hold a snapshot of the same step, and they hold only two. So the
     mirrors must keep up with the snapshots, and one round goes like this:
 
     1. The ranks of all nodes take a snapshot.
@@ -46,23 +46,28 @@ class MirrorPace:
         self._local_steps: deque[int] = deque(maxlen=len(SNAPSHOT_SLOTS))
         """The steps of the snapshots that this node's own ranks hold, the newest last."""
         self._snapshot_at = -math.inf
-        self._mirrored_step: int | None = None
+        self._mirrored_steps: set[int] = set()
         self._copying_since: float | None = None
         self._rest_ends_at = -math.inf
         """When the link's rest after the latest copy ends."""
         self._missing_since: float | None = None
         self._failure = ""
 
-    def observe(self, local_step: int | None, now: float) -> None:
-        """Record the step of the newest snapshot of this node's own ranks, or that they have none."""
+    def observe(self, local_step: int | None, now: float, kept_step: int = 0) -> None:
+        """Record the step of the newest snapshot of this node's own ranks, or that they have none.
+
+        `kept_step` is that of their other snapshot, if known. It is not the previous one if a save has replaced that.
+        """
         if local_step is None:
             self._local_steps.clear()
         elif not self._local_steps or local_step != self._local_steps[-1]:
+            if kept_step:
+                self._local_steps.append(kept_step)
             self._local_steps.append(local_step)
             self._snapshot_at = now
 
         # No mirror is missing while there is no snapshot yet, or while the mirror's step is still held.
-        if not self._local_steps or self._mirrored_step in self._local_steps:
+        if not self._local_steps or self._mirrored_steps.intersection(self._local_steps):
             self._missing_since = None
         elif self._missing_since is None:
             self._missing_since = now
@@ -75,7 +80,7 @@ class MirrorPace:
         self._end_sync(now, _SYNC_INTERVAL_S)
         self._failure = ""
         if step is not None:
-            self._mirrored_step = step
+            self._mirrored_steps = {step, *self._mirrored_steps.intersection(self._local_steps)}
 
     def failed(self, reason: str, now: float) -> None:
         self._end_sync(now, _SYNC_INTERVAL_S)
@@ -92,7 +97,7 @@ class MirrorPace:
 
     def record_mirrors_freed(self) -> None:
         """The memory budget has taken back the mirrors."""
-        self._mirrored_step = None
+        self._mirrored_steps.clear()
 
     def _end_sync(self, now: float, pause_s: float) -> None:
         if self._copying_since is not None:
@@ -112,15 +117,15 @@ class MirrorPace:
 
         rest_s = max(0.0, self._rest_ends_at - now)
         # If the copy of the newest step has not begun yet, the ranks wait for the sync that will find it.
-        is_behind = self._mirrored_step != self._local_steps[-1]
+        is_behind = self._local_steps[-1] not in self._mirrored_steps
         if is_behind and now < max(self._snapshot_at, self._rest_ends_at) + _SEALING_S:
             return rest_s + _SYNC_INTERVAL_S
         return rest_s
 
     @property
     def usable_step(self) -> int:
-        """The step of the mirror, or 0 unless this node's own ranks still hold a snapshot of that step."""
-        return next((step for step in self._local_steps if step == self._mirrored_step), 0)
+        """The newest mirrored step of which this node's own ranks still hold a snapshot, or 0."""
+        return max(self._mirrored_steps.intersection(self._local_steps), default=0)
 
     def missing_reason(self, now: float) -> str:
         """Return why no snapshot that the job still holds has a mirror here, or ""."""

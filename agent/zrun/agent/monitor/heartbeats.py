@@ -161,10 +161,10 @@ class HeartbeatMonitor:
         for reader in self._readers.values():
             reader.limit_memory(use, limit, wanted=wanted)
 
-    def delay_snapshots(self, until: float) -> None:
-        """Ask every rank to take no periodic snapshot before this monotonic time."""
+    def delay_snapshots(self, until: float, mirrored_step: int = 0) -> None:
+        """Ask every rank to take no periodic snapshot before this monotonic time, and to keep `mirrored_step`."""
         for reader in self._readers.values():
-            reader.delay_snapshots(until)
+            reader.delay_snapshots(until, mirrored_step)
 
     def write_order(self, ask: StopProposal, deadline: float, why: str) -> None:
         """Ask every rank to stop or save at the proposed step. `deadline` is Unix time."""

@@ -12,7 +12,8 @@ One round is a *sync*. `Mirror.poll` starts it, and `sync_snapshots` does the wo
 
 1. List the newest snapshot of each of the source's ranks, through PeerMemory, the client of its snapshot server.
 2. Read the header of each snapshot that no local slot mirrors yet.
-3. Copy its data into the older of that rank's two local slots, which are files in the shim's memory.
+3. Copy its data into one of that rank's two local slots, which are files in the shim's memory. The other keeps the
+   mirror whose original the source still holds.
 4. Check the original's seal again, and seal the mirror.
 """
 
@@ -122,6 +123,8 @@ class Mirror:
         except SlowLinkError as error:
             pace.was_too_slow(str(error), time.monotonic())
             self._warn_once(source, error)
+        except OverwrittenError:  # by a save, whose snapshot the next sync copies; the ranks must keep waiting
+            pace.record_sync(None, time.monotonic())
         except OSError as error:  # no warning: if the peer is down, the coordinator reports that
             pace.failed(error.strerror or str(error), time.monotonic())
         else:
@@ -135,6 +138,10 @@ class Mirror:
 
 class InsufficientMemoryError(Exception):
     """The node's memory budget has no room for the mirrors."""
+
+
+class OverwrittenError(PeerMemoryError):
+    """The source has replaced the snapshot during the copy."""
 
 
 class SlowLinkError(Exception):
@@ -231,7 +238,8 @@ def sync_snapshots(
     """
     source_memory = PeerMemory(source.address, source.port, source.key)
     try:
-        newest = _newest_by_rank(source_memory, source)
+        listing = source_memory.copies()
+        newest = _newest_by_rank(listing, source)
         local_files = list_snapshot_files(folder)
         # At first, the shim has no files for the source's ranks.
         if newest.keys() - local_files.keys():
@@ -255,9 +263,11 @@ def sync_snapshots(
             limits = _CopyLimits(len(source.ranks) * sum(sizes.values()) // len(sizes), allowed_bytes, source.address)
             limits.check()
             on_copy()
+            held_seals = {snapshot.seal for snapshot in listing}
             for original in originals:
-                older_slot = min(local_slots[original.snapshot.rank], key=_recency)
-                _copy(source_memory, original, older_slot, limits)
+                slots = local_slots[original.snapshot.rank]
+                target = min(slots, key=lambda path: (_original_seal(path) in held_seals, _recency(path)))
+                _copy(source_memory, original, target, limits)
     finally:
         source_memory.close()
 
@@ -268,10 +278,10 @@ def sync_snapshots(
     return SyncResult()
 
 
-def _newest_by_rank(source_memory: PeerMemory, source: MirrorSource) -> dict[int, PeerSnapshot]:
+def _newest_by_rank(listing: Collection[PeerSnapshot], source: MirrorSource) -> dict[int, PeerSnapshot]:
     """Return the newest snapshot that each of the source's own ranks has taken in this attempt."""
     newest: dict[int, PeerSnapshot] = {}
-    for snapshot in source_memory.copies():
+    for snapshot in listing:
         if snapshot.rank not in source.ranks or snapshot.attempt != source.attempt:
             continue
         _, kind = parse_label(snapshot.name)
@@ -340,12 +350,12 @@ def _transfer(source_memory: PeerMemory, original: _Original, file: BinaryIO, li
             limits.check()
             count = source_memory.read_into(original.snapshot.name, buffer[: end - at], at)
             if not count:
-                raise PeerMemoryError("the snapshot is being overwritten")
+                raise OverwrittenError("the snapshot is being overwritten")
             file.write(buffer[:count])
             limits.copied_bytes += count
 
     if _header_length(source_memory, original.snapshot) is None:
-        raise PeerMemoryError("the snapshot has been overwritten")
+        raise OverwrittenError("the snapshot has been overwritten")
     file.seek(original.size)
     file.write(original.trailer())
 

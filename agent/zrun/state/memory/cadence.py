@@ -242,7 +242,7 @@ class MemoryCadence:
         """Return by how much a checkpoint may come early, so that it is written from the snapshot just taken of `step`.
 
         Say that snapshots are 60 s apart, and a checkpoint is due in 20 s. It would then take another snapshot, without
-        waiting for this one's mirror, and could overwrite the only one that has a mirror. So it should be written now.
+        waiting for this one's mirror, whose copy would have to begin again. So it should be written now.
         """
         # One node has no mirrors, a fixed interval takes no snapshot for a checkpoint, and an older one is of no use.
         if self._nodes == 1 or self._every != "auto" or step != self._taken_step:

@@ -83,6 +83,7 @@ class SnapshotExchange:
         device_s: float,
         last_step: int = 0,
         mirror_wait_s: float = 0.0,
+        mirrored_step: int = 0,
         slot: SlotState = SlotState.READY,
     ) -> Readiness:
         """Exchange the ranks' measurements, and return the worst of each. Collective.
@@ -94,6 +95,7 @@ class SnapshotExchange:
             device_s: The delay on the device from an *overlapped* snapshot, which is copied during the next step.
             last_step: The step with which the training will end, or 0 if that is unknown.
             mirror_wait_s: How much longer the agents need to copy the previous snapshot to another node.
+            mirrored_step: The step of the newest usable mirror on this rank's node, or 0.
             slot: Whether the slot that is written next is ready, or is still being allocated or pinned.
 
         """
@@ -124,6 +126,7 @@ class SnapshotExchange:
             slot=int(slot),
             earlier_s=self._costs.earlier_s,
             mirror_wait_s=mirror_wait_s,
+            is_mirror_behind=0 < mirrored_step == snapshots.kept_step,
             snapshot_s=new_cost_s - setup_s if new_snapshot is not None else 0.0,
             overlapped_s=previous.overlapped_s if previous is not None else 0.0,
             torn=previous is not None and previous.was_overlap_discarded,

@@ -39,3 +39,5 @@ class Measurements:
     mirror_wait_s: float = 0.0
     """How much longer the agents need for the previous snapshot's mirrors, at least."""
     slot: SlotState = SlotState.READY
+    is_mirror_behind: bool = False
+    """Some node has a mirror only of the older of the two snapshots."""

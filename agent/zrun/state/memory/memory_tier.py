@@ -10,6 +10,9 @@ A has step 10, and the next snapshots are due after steps 20 and 30:
 So from the first confirmed snapshot on, a fault at any moment leaves one that is complete on every rank. A step that
 was restored from an earlier attempt's memory is protected in the same way.
 
+On several nodes, step 3 also waits until step 20 has its mirrors. A save cannot wait for that. So its snapshot replaces
+step 20, and step 10 stays as the one that would survive the loss of a node.
+
 Errors never end training, unless a peer has died. At worst, the job relies on its checkpoints.
 """
 
@@ -188,10 +191,13 @@ class MemoryTier:
 
     # Taking a snapshot
 
-    def _snapshot(self, progress: Progress, occasion: Occasion, *, accumulating: bool) -> None:
+    def _snapshot(
+        self, progress: Progress, occasion: Occasion, *, accumulating: bool, is_for_save: bool = False
+    ) -> None:
         """Meet the other ranks, and take the snapshot unless there is a reason to wait.
 
-        Every condition here is equal on all ranks, so their collectives match.
+        Every condition here is equal on all ranks, so their collectives match. `is_for_save` says that a save of this
+        step follows, and so that no earlier one is reading a slot.
         """
         step = progress.step
         with self._slots_lock:
@@ -219,7 +225,7 @@ class MemoryTier:
                     self._context.counting_as_overhead(),
                     self._exchange.timed_pause(),
                 ):
-                    self._capture_and_copy(progress, measured, occasion)
+                    self._capture_and_copy(progress, measured, occasion, is_for_save=is_for_save)
             finally:
                 self._fault_hold.is_copying = False
 
@@ -250,6 +256,7 @@ class MemoryTier:
             device_s=self._overlap.cost_s(),
             last_step=heartbeat.total_steps() if heartbeat is not None else 0,
             mirror_wait_s=heartbeat.mirror_wait_s() if heartbeat is not None else 0.0,
+            mirrored_step=heartbeat.mirrored_step() if heartbeat is not None else 0,
             slot=self._preparation.state,
         )
         # `pending` is the previous snapshot. If it was copied during a step that changed a tensor, it was discarded.
@@ -260,13 +267,16 @@ class MemoryTier:
 
         return readiness
 
-    def _capture_and_copy(self, progress: Progress, measured: Measurements, occasion: Occasion) -> None:
+    def _capture_and_copy(
+        self, progress: Progress, measured: Measurements, occasion: Occasion, *, is_for_save: bool
+    ) -> None:
         """Confirm the previous snapshot, capture the state, and copy it if every rank has its slot. Collective."""
         cadence = self._cadence
         checkpoints = self._checkpoints
         # The meeting reports a cost only if the previous snapshot has succeeded on every rank.
         is_previous_sealed = measured.cost_s is not None
-        if is_previous_sealed:
+        replaces_previous = is_for_save and measured.is_mirror_behind
+        if is_previous_sealed and not replaces_previous:
             self._snapshots.confirm()
 
         try:
@@ -332,7 +342,7 @@ class MemoryTier:
         if snapshot.setup_s < _ALLOCATING_S:
             self._overlap.begin_timing()
         if self._context.heartbeat is not None:
-            self._context.heartbeat.record_snapshot(snapshot.step, snapshot.bytes)
+            self._context.heartbeat.record_snapshot(snapshot.step, snapshot.bytes, self._snapshots.kept_step)
         with suppress(CheckpointError, OSError):  # the next snapshot tries again, and reports it
             self._preparation.start(self._snapshots.prepare_other(state, omitted), self._device if pins else None)
 
@@ -356,7 +366,7 @@ class MemoryTier:
         """
         self._snapshots.slots_being_read()  # called for its effect: it takes back the slot of a save that has ended
         if self._captured is None and self._cadence.due(progress.step, checkpoint=True):
-            self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating)
+            self._snapshot(progress, Occasion.NEEDED, accumulating=accumulating, is_for_save=True)
         self._overlap.cancel_timing()  # the save's time would count as the snapshot's cost
         if self._captured is None or not self._lends_to_saves:
             return self._captured, None

@@ -50,6 +50,8 @@ class RankReadings(NamedTuple):
 
     The shortest is the true cost, because every other rank has also waited for the last one to arrive.
     """
+    is_mirror_behind: float = 0.0
+    """Its node has a mirror only of the older of the two snapshots."""
 
 
 class Readiness(NamedTuple):
@@ -119,5 +121,6 @@ class AgreedCosts:
                 earlier_s=worst.earlier_s,
                 mirror_wait_s=worst.mirror_wait_s,
                 slot=SlotState(int(worst.slot)),
+                is_mirror_behind=bool(worst.is_mirror_behind),
             ),
         )

@@ -69,6 +69,8 @@ class Snapshots:
         self._share: SnapshotShare | None = None
         self.pending: Snapshot | None = None
         """The newest snapshot, until `confirm`."""
+        self.kept_step = 0
+        """The step of the snapshot that was confirmed last, or 0."""
         self._side_copy: SideCopy | None = None
         """The copy of the newest snapshot, if it overlapped with training."""
         self._lent_slot: Slot | None = None
@@ -232,6 +234,7 @@ class Snapshots:
 
     def confirm(self) -> None:
         """Make the kept slot the next target. Call it once every rank has sealed the pending snapshot."""
+        self.kept_step = self.pending.step if self.pending is not None else 0
         self.pending = None
         self._target, self._kept = self._kept, self._target
 
@@ -244,6 +247,7 @@ class Snapshots:
     def free(self) -> None:
         """Drop both snapshots and free their memory. Call it only while no slot is lent."""
         self.wait()
+        self.kept_step = 0
         self.pending = None
         for slot in (self._target, self._kept):
             with suppress(OSError):  # the shim is gone, and the snapshot with it

@@ -66,6 +66,8 @@ BEAT_AT: Final = 152
 
 The thread needs the GIL, so a stale value in a process that is not stopped means that the interpreter is blocked.
 """
+KEPT_STEP: Final = 160
+"""The step of the snapshot that the rank holds beside its newest, or 0."""
 PHASE_NAME: Final = 168
 PHASE_NAME_LEN: Final = 32
 MEMORY_STEP: Final = 200
@@ -120,9 +122,11 @@ confirmed request, and the deadline (Unix s).
 """
 ORDER_AT: Final = 1024
 
+MIRRORED_STEP: Final = 1080
+"""The step of the newest usable mirror on this node, or 0. A save does not overwrite the snapshot of that step."""
 FLIGHT_ASKED: Final = 1088
 """The number of flight recorder dumps that the agent has requested. Not covered by the control block's lock."""
-assert ORDER_AT + ORDER.size <= FLIGHT_ASKED
+assert ORDER_AT + ORDER.size <= MIRRORED_STEP
 ABORT_ASKED: Final = 1096
 """1 once the agent has asked the rank to abort its device communicators."""
 MEMORY_WANTED: Final = 1104

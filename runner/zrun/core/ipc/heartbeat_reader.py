@@ -64,6 +64,8 @@ class HeartbeatState:
     metrics: dict[str, Any]
     snapshot_step: int | None = None
     """The step of the newest snapshot."""
+    kept_step: int = 0
+    """The step of the other snapshot, or 0."""
     memory_bytes: int = 0
     staged_bytes: int = 0
     """The size of the buffers into which the rank copies its state for a save."""
@@ -173,6 +175,7 @@ class HeartbeatReader:
             metrics=self._metrics(),
             # The step is stored plus one, so that 0 can mean "no snapshot".
             snapshot_step=stored_step - 1 if (stored_step := self._u64(layout.MEMORY_STEP)) else None,
+            kept_step=self._u64(layout.KEPT_STEP),
             memory_bytes=self._u64(layout.MEMORY_BYTES),
             staged_bytes=self._u64(layout.STAGED_BYTES),
             state_bytes=self._u64(layout.STATE_BYTES),
@@ -273,9 +276,10 @@ class HeartbeatReader:
         self._map[at : at + layout.U64.size] = layout.U64.pack(limit + 1)  # pack_into would clear the bytes first
         self._map[layout.MEMORY_WANTED + use] = wanted
 
-    def delay_snapshots(self, until: float) -> None:
+    def delay_snapshots(self, until: float, mirrored_step: int = 0) -> None:
         """Hold back periodic snapshots until this monotonic time. The request lapses by itself if the agent stalls."""
         self._map[layout.MIRROR_BUSY_UNTIL : layout.MIRROR_BUSY_UNTIL + layout.F64.size] = layout.F64.pack(until)
+        self._map[layout.MIRRORED_STEP : layout.MIRRORED_STEP + layout.U64.size] = layout.U64.pack(mirrored_step)
 
     def write_order(
         self,

@@ -168,8 +168,9 @@ class HeartbeatWriter:
 
     # Snapshots, memory, the device and metrics
 
-    def record_snapshot(self, step: int, size: int) -> None:
-        """Record a snapshot of `step`, of which this rank's part has `size` bytes."""
+    def record_snapshot(self, step: int, size: int, kept_step: int = 0) -> None:
+        """Record a snapshot of `step`, of which this rank's part has `size` bytes. The other slot has `kept_step`."""
+        self._map[layout.KEPT_STEP : layout.KEPT_STEP + layout.U64.size] = layout.U64.pack(kept_step)
         layout.U64.pack_into(self._map, layout.MEMORY_BYTES, size)
         layout.U64.pack_into(self._map, layout.MEMORY_STEP, step + 1)  # plus one, so that 0 can mean "no snapshot"
 
@@ -367,6 +368,9 @@ class HeartbeatWriter:
     def must_release_memory(self, use: layout.RankMemory) -> bool:
         """Whether the agent wants back what the ranks hold for `use`."""
         return bool(self._map[layout.MEMORY_WANTED + use])
+
+    def mirrored_step(self) -> int:
+        return int(layout.U64.unpack_from(self._map, layout.MIRRORED_STEP)[0])
 
     def mirror_wait_s(self) -> float:
         """How long the next periodic snapshot must wait, so that the agent can copy (mirror) another node's."""
