@@ -26,9 +26,9 @@ with subprocess.Popen([sys.executable, "-S", "-c", launcher], stdin=subprocess.P
     watch.add_rank(0, rank)
     assert not syscalls.send(rank.pid, signal.SIGKILL, rank.started - 1), "a reused pid"
     watch.poll_processes([])
-    assert len(watch) == 1, "a running rank was reported as exited"
+    assert watch.pids == [rank.pid], "a running rank was reported as exited"
     assert syscalls.send(rank.pid, signal.SIGTERM, rank.started)
-    while watch:
+    while watch.pids:
         watch.poll_processes([key.fd for key, _ in selector.select(0.01 if watch.needs_polling else None)])
 print(messages[-1]["exit_code"], messages[-1]["signal"])
 """

@@ -10,7 +10,7 @@ from typing import Final
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.stop_deadline import find_new_deadline
+from zrun.coordinator.stop_deadline import find_new_deadline, has_unknown_deadline
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.job.state import AttemptRecord
@@ -44,8 +44,8 @@ def is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool
         return False  # this attempt has no detector yet, and the full check creates it
     if now - watch.fully_checked_at >= FULL_CHECK_S:
         return False
-    # A stop has a new deadline, which only the full check examines.
-    if find_new_deadline(job) is not None:
+    # A stop has a new or an unknown deadline, which only the full check examines.
+    if find_new_deadline(job) is not None or has_unknown_deadline(job):
         return False
 
     nodes = [cluster.node_table.nodes.get(node) for node in current.nodes]

@@ -3,6 +3,9 @@
 An ordinary stop lets the ranks reach a common step and save there. If a scheduler would kill them first, it is better
 to write out the snapshot that is already in memory. The watchdog calls `check_deadline`, and the job's machine acts on
 the resulting `save_too_slow`.
+
+Without a known deadline, killing the ranks could waste a save that had time. `check_unknown_deadline` then journals
+`save_far_off`, and the snapshot is written while they go on.
 """
 
 from collections.abc import Collection, Sequence
@@ -13,6 +16,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow
 from zrun.decisions.events import Command
 from zrun.decisions.final_save import SaveTimes
+from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.transitions import Stage
 from zrun.wire.order import End
@@ -51,25 +55,65 @@ def check_deadline(cluster: Cluster, job: JobRecord, rows: Collection[RankRow], 
     stop_step = watch.stop_steps.setdefault(state.attempt, step + 1)
 
     # Put the judgement off to a later call if a save may be under way already, or if no snapshot could replace it.
-    may_be_saving = any(row.phase not in {Phase.STEP, Phase.EVAL} for row in rows)
-    if may_be_saving or not _has_unsaved_snapshot(state, reports):
+    if _may_be_saving(rows) or not _has_unsaved_snapshot(state, reports):
         return
     watch.judged_deadline = deadline
 
     now = cluster.clock.now()
-    # The newest checkpoint tells how long a save takes. Of that, `blocked_s` went into the copy to host memory. A
-    # snapshot is there already, so writing it takes only the rest.
-    checkpoint = state.newest_checkpoint
-    times = SaveTimes(
-        step_s=_step_s(state.latest_attempt, rows, now),
-        save_s=checkpoint.seconds if checkpoint else 0.0,
-        write_s=checkpoint.seconds - checkpoint.blocked_s if checkpoint else 0.0,
-        further_steps=max(0, stop_step - step),
-    )
+    times = _measure(state, rows, max(0, stop_step - step), now)
     left_s = max(0.0, deadline - now)
     if times.calls_for_snapshot(left_s):
         why = f"a save would take up to {times.longest_s:.0f} s, with {left_s:.0f} s left"
         cluster.emit(job.id, Command("save_too_slow", options={"why": why}))
+
+
+def has_unknown_deadline(job: JobRecord) -> bool:
+    """Whether a scheduler may kill the job at any moment, while nothing but the ranks' save is under way."""
+    state = job.state
+    request = state.pending_stop
+    attempt = state.latest_attempt
+    if request is None or request.how is not End.SAVE or attempt is None or job.spec.observe:
+        return False
+    if attempt.is_save_far_off or attempt.killed_at is not None:
+        return False
+    return state.gone_by is not None or any(node.leaving_in_s is not None for node in members(state))
+
+
+def check_unknown_deadline(
+    cluster: Cluster, job: JobRecord, rows: Collection[RankRow], reports: Sequence[JobReport]
+) -> None:
+    """Journal `save_far_off`, unless the ranks' save will be on disk about as soon as the snapshot."""
+    if not rows or not has_unknown_deadline(job):
+        return
+    state = job.state
+    watch = job.watchdog_state
+    now = cluster.clock.now()
+    step = max(row.step for row in rows)
+    stop_step = watch.stop_steps.setdefault(state.attempt, step + 1)
+    waited_s = now - watch.stops_seen_at.setdefault(state.attempt, now)
+    if _may_be_saving(rows) or not _has_unsaved_snapshot(state, reports):
+        return
+    if any(node.stopped_at is not None for node in members(state)):
+        return  # the ranks have saved, and run the script's own handler
+    if _measure(state, rows, max(0, stop_step - step), now).is_far_off(waited_s):
+        cluster.emit(job.id, Command("save_far_off"))
+
+
+def _may_be_saving(rows: Collection[RankRow]) -> bool:
+    return any(row.phase not in {Phase.STEP, Phase.EVAL} for row in rows)
+
+
+def _measure(state: Job, rows: Collection[RankRow], further_steps: int, now: float) -> SaveTimes:
+    assert state.latest_attempt is not None
+    # The newest checkpoint tells how long a save takes. Of that, `blocked_s` went into the copy to host memory. A
+    # snapshot is there already, so writing it takes only the rest.
+    checkpoint = state.newest_checkpoint
+    return SaveTimes(
+        step_s=_step_s(state.latest_attempt, rows, now),
+        save_s=checkpoint.seconds if checkpoint else 0.0,
+        write_s=checkpoint.seconds - checkpoint.blocked_s if checkpoint else 0.0,
+        further_steps=further_steps,
+    )
 
 
 def _has_unsaved_snapshot(state: Job, reports: Sequence[JobReport]) -> bool:

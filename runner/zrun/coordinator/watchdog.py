@@ -12,7 +12,7 @@ from zrun.coordinator import quick_check
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.slowness import check_stragglers
-from zrun.coordinator.stop_deadline import check_deadline
+from zrun.coordinator.stop_deadline import check_deadline, check_unknown_deadline
 from zrun.coordinator.suspicions import by_rank, clear_suspicion, is_new, with_context
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
@@ -69,6 +69,7 @@ def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) ->
     # The ranks of an idle group may be waiting for work, so their time does not count as a stall.
     detector.is_idle = any(report.group_is_idle for report in reports)
     check_deadline(cluster, job, rows.values(), reports)
+    check_unknown_deadline(cluster, job, rows.values(), reports)
 
     if job.state.stage in LEAVING and any(row.phase is not Phase.STEP for row in rows.values()):
         # Ranks save and exit at different times. That resembles a hang but must not be interrupted.

@@ -340,6 +340,7 @@ class Command(_Event, frozen=True, tag="Command"):
         fenced          the scheduler has killed the nodes that have not reconnected
         relaunched      an interrupted run has been launched again
         save_too_slow   a final save may not finish before the deadline
+        save_far_off    the deadline is unknown, and the snapshot can be on disk well before the final save
     """
 
     what: str

@@ -1,14 +1,14 @@
 """Decides from measured times whether a stopping job can still save, or should write the snapshot that it has.
 
 A preempted job has a deadline. A final save loses no step, but the ranks must first finish the steps up to it. The
-snapshot in host memory is older, but can be written as soon as the ranks are killed.
+snapshot in host memory is older, but can be written at once. If the deadline is unknown, the job does both.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
 WRITER_START_S: Final = 10.0
-"""The time to kill the ranks, and for the snapshot's writer to import torch."""
+"""The time to signal the ranks, and for the snapshot's writer to import torch."""
 _WRITE_MARGIN_S: Final = 600.0
 _STALLED_BYTES_PER_S: Final = 20e6
 
@@ -44,3 +44,12 @@ class SaveTimes:
         snapshot_s = WRITER_START_S + self.write_s
         shortest_s = self.longest_s - self.step_s
         return snapshot_s <= left_s or snapshot_s < shortest_s
+
+    def is_far_off(self, waited_s: float) -> bool:
+        """Whether a snapshot that is written now, beside the ranks, would be on disk before their save alone.
+
+        Ranks that have not begun the save after `waited_s`, as in an evaluation, are expected to need as long again.
+        """
+        lead_s = max(self.longest_s - self.save_s, waited_s) - WRITER_START_S
+        # Once both write, each has half of the storage's speed. The snapshot then wins only if it is half done.
+        return lead_s > self.write_s / 2

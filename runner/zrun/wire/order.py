@@ -199,6 +199,8 @@ class JobOrder(msgspec.Struct, frozen=True):
     """With `release`: the job has succeeded."""
     stay: bool = False
     """For a node that is leaving: the job is ending, and may yet need the node's part of a snapshot."""
+    persist_early: bool = False
+    """With `ending`: write the newest snapshot to disk without waiting for the ranks to save or to exit."""
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""

@@ -607,3 +607,38 @@ def test_an_unasked_write_on_stalled_storage_ends():
     assert play.machine.deadline() == pytest.approx(play.now + 800)
     assert play.at(play.now + 801) == [a.CancelPersist("the time for it ran out")]
     assert (is_persisting(play.machine.state), play.machine.deadline()) == (False, None)
+
+
+def writes(actions):
+    return [action.beside_ranks for action in actions if isinstance(action, a.PersistSnapshot)]
+
+
+def early_order(how):
+    return e.OrderReceived(JobOrder(ending=Ending(how, 600.0, "why"), attempt=1, persist_early=True))
+
+
+@pytest.mark.parametrize(("newest_step", "further_writes"), [(2, []), (3, [False])])
+@pytest.mark.parametrize("events", [(WRITE_ORDER, WRITTEN), (WRITTEN, WRITE_ORDER)])
+def test_an_early_write_answers_the_order_unless_a_newer_snapshot_has_followed(events, newest_step, further_writes):
+    play = with_snapshot_on_two_nodes()
+    assert writes(play.say(early_order(End.SAVE), e.TimeUp())) == [True]
+    play.say(e.HeartbeatsRead({rank: heartbeat(rank, snapshot_step=newest_step) for rank in (0, 1)}))
+    assert writes(play.say(early_order(End.KILL), e.CleanupFinished([]), *events)) == further_writes
+    if further_writes:
+        play.say(e.SnapshotPersisted(Persisted(0, attempt=1, step=3)))
+    assert play.machine.state.persist_result == Persisted(1, attempt=1, step=newest_step)
+
+
+def test_an_early_write_is_cancelled_once_the_ranks_have_saved():
+    play = with_snapshot_on_two_nodes()
+    play.say(early_order(End.SAVE))
+    for worker in play.machine.state.record.workers.values():
+        worker.stopped_at_step = 3
+    assert play.say(e.TimeUp(), e.TimeUp()) == [a.CancelPersist("the ranks have saved")]
+
+
+@pytest.mark.parametrize(("kill", "expected"), [(early_order(End.KILL), [False]), (ending(1, End.KILL), [])])
+def test_only_a_job_that_is_ending_writes_during_a_slow_exit(kill, expected):
+    play = with_snapshot_on_two_nodes()
+    assert writes(play.say(kill)) == []
+    assert writes(play.machine.handle(e.TimeUp(), play.machine.state.now + 2)) == expected

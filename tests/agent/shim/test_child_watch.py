@@ -14,9 +14,9 @@ from zrun.core.host import procfs
 
 @pytest.mark.skipif(not kernel_tables.reports_exit_status(), reason="this kernel does not show exit statuses")
 @pytest.mark.parametrize(
-    ("number", "reported"), [(signal.SIGKILL, ["SIGKILL"]), (signal.SIGTERM, []), (signal.SIGSTOP, [])]
+    ("number", "reported"), [(signal.SIGKILL, ["SIGKILL"]), (signal.SIGTERM, ["SIGTERM"]), (signal.SIGSTOP, [])]
 )
-def test_only_sigkill_is_reported_early(number, reported):
+def test_only_a_death_by_a_signal_is_reported_early(number, reported):
     messages = []
     with selectors.DefaultSelector() as selector, subprocess.Popen(["sleep", "300"]) as rank:
         watch = ChildWatch(selector, messages.append, lambda _: None)

@@ -15,7 +15,7 @@ from tests.support.agent.shim import Bench, living, play
 
 from zrun.agent.host import cgroup
 from zrun.agent.shim.client import ShimClient
-from zrun.agent.shim.killing import should_give_up
+from zrun.agent.shim.killing import KILL_LIMIT_S, should_give_up
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.procfs import Proc
 from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, file_name
@@ -241,9 +241,38 @@ def test_only_leftovers_of_killed_processes_are_removed_and_reported(tmp_path: P
 FREEZERS = [folder for folder in cgroup.own_folders() if "freezer" in folder.parts and os.access(folder, os.W_OK)]
 
 
-def test_a_dying_process_starved_of_cpu_is_waited_for_longer() -> None:
-    assert [should_give_up("D", after_s) for after_s in (4.9, 5.0)] == [False, True]
-    assert [should_give_up("DR", after_s) for after_s in (5.0, 59.0, 60.0)] == [False, False, True]
+def test_a_process_that_is_exiting_is_waited_for_longer() -> None:
+    assert [should_give_up(after_s, after_s) for after_s in (4.9, 5.0)] == [False, True]
+    assert [should_give_up(after_s, 0.0) for after_s in (5.0, 299.0, 300.0)] == [False, False, True]
+
+
+@pytest.mark.system("root", "unshare", "nsenter")
+def test_a_slow_exit_is_awaited_and_a_writer_runs_meanwhile_and_ends_with_the_shim(tmp_path: Path) -> None:
+    """The first process of a pid namespace stays in its exit until all others there have been reaped."""
+
+    async def story(one: Bench) -> None:
+        link = await one.start()
+        await one.run("import os; os.execlp('unshare', 'unshare', '-pf', 'sh', '-c', 'echo begun; exec sleep 300')")
+        (first,) = [proc for proc in one.family() if not procfs.children(proc.pid)]
+        with subprocess.Popen(["nsenter", "-p", "-t", str(first.pid), "sleep", "300"]) as reaper:  # noqa: ASYNC220
+            try:
+                await one.until(lambda: procfs.children(reaper.pid))
+                reaper.send_signal(signal.SIGSTOP)
+                one.heard.clear()
+                link.kill(1)
+                await one.until(lambda: any(thread.is_exiting for thread in procfs.read_threads(first.pid)))
+                link.start_writer(1, ["/bin/sleep", "300"], {}, str(tmp_path), tmp_path / "writer.log")
+                writer = (await one.until(lambda: one.message("spawned")))["pid"]
+                await one.until(lambda: one.heard.count({"said": "alive"}) > KILL_LIMIT_S + 2)
+                assert not one.message("swept")
+            finally:
+                reaper.kill()
+        assert (await one.until(lambda: one.message("swept")))["left"] == []
+        assert [proc.pid for proc in one.family()] == [writer]
+        await link.close()
+        assert procfs.read_stat(writer) is None
+
+    play(tmp_path, story)
 
 
 if FREEZERS:  # where the machine lends one: what is frozen in it is in state D and outlives any signal

@@ -102,7 +102,7 @@ def test_a_failed_save_during_shutdown_is_reported() -> None:
 def test_stop_during_recovery_does_not_start_again() -> None:
     play = running()
     play.given(ended("a", 1, killed(1)), heard("a", "failed", 1))
-    play >> asks("stop") << says(JobState.STOPPING)
+    play >> asks("stop") << says(JobState.STOPPING) << gives("a", ends="kill")
     play >> heard("a", "idle", 1) << closes() << finishes(JobState.STOPPED) << gives("a", release=True)
     play.done()
 

@@ -65,3 +65,33 @@ def test_a_save_is_promised_only_if_it_fits(body, grace_s, times, expected):
 def test_a_signal_that_may_be_held_back_is_not_announced_as_sent(has_script_saved, first_action):
     plan = describe(("preempt", {}), None, 30.0, has_script_saved=has_script_saved)
     assert plan.startswith(f"preempting: {first_action}")
+
+
+@pytest.mark.parametrize(
+    ("times", "waited_s", "expected"),
+    [
+        pytest.param(SaveTimes(17, 1, 1), 0, True, id="long-steps"),
+        pytest.param(SaveTimes(1, 1, 1), 0, False, id="short-steps"),
+        pytest.param(SaveTimes(1, 1, 1), 12, True, id="held-up-by-an-evaluation"),
+        pytest.param(SaveTimes(17, 80, 76), 0, False, id="two-writes-would-delay-each-other"),
+    ],
+)
+def test_without_a_deadline_the_snapshot_goes_first_if_that_is_sooner(times, waited_s, expected):
+    assert times.is_far_off(waited_s) is expected
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [("save_far_off", (End.SAVE, True)), ("save_too_slow", (End.KILL, True)), ("stop_now", (End.KILL, False))],
+)
+def test_the_write_need_not_wait_for_the_ranks(command, expected):
+    play = running().given(asks("preempt"))
+    assert not play.job.nodes["a"].order.persist_early
+    order = play.given(Command(command)).job.nodes["a"].order
+    assert (order.ending.how, order.persist_early) == expected
+
+
+def test_a_second_request_does_not_restart_the_grace_period():
+    play = running().given(asks("preempt", 30.0), After(25), asks("stop"), After(9))
+    assert play.job.nodes["a"].order.ending.how is End.SAVE
+    assert play.given(After(2)).job.nodes["a"].order.ending.how is End.KILL

@@ -12,6 +12,7 @@ from zrun.core import env
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.peer_snapshots import PeerListing, Peers, PeerSnapshot
 from zrun.core.ipc.snapshots import parse_label, read_sealed
+from zrun.core.storage.factory import get_storage
 from zrun.core.storage.local import NewLocalFile
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint import manifest
@@ -149,3 +150,14 @@ def test_a_node_without_the_directory_leaves_the_write_to_the_first(persist, tmp
     with pytest.raises(CheckpointError, match="only the first node"):
         persist()
     assert left(tmp_path) == []
+
+
+@pytest.mark.usefixtures("persist")
+@pytest.mark.parametrize(("obstacle", "step"), [("none", 5), ("save", None), ("space", None)])
+def test_a_writer_beside_the_ranks_gives_way_to_their_save(tmp_path, monkeypatch, obstacle, step):
+    directory = tmp_path / "checkpoints"
+    if obstacle == "save":
+        (directory / "step-000005.attempt-1.tmp").mkdir()
+    if obstacle == "space":
+        monkeypatch.setattr(type(get_storage(directory)), "free_bytes", lambda *_: ROWS.nbytes)
+    assert persist_newest(directory, "j", "toy", 0, beside_ranks=True).get("step") == step

@@ -147,6 +147,8 @@ class PersistSnapshot:
 
     plan: LaunchPlan
     why: str
+    beside_ranks: bool = False
+    """The ranks are still on their way to a save of their own."""
 
 
 @dataclass(frozen=True, slots=True)

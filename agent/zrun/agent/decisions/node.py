@@ -204,6 +204,7 @@ class NodeMachine:
         exit_summary.drive_last_lines(state)  # says how each rank has exited
         background.drive_standbys(state)
         self._drive_begin()
+        snapshots.drive_early_write(state)
         if state.doing == Doing.IDLE:
             snapshots.drive_persist(state)  # writes the snapshot to disk, on request or if it is at risk
 
@@ -295,6 +296,7 @@ class NodeMachine:
             last_writes.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
             fault_snapshot.snapshot_deadline(state),
             abort.abort_deadline(state),
+            snapshots.early_write_at(state),
             record.write_until,  # for the write of a snapshot to disk
         )
         due += [at for at in waits if at is not None]

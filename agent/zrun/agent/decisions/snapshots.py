@@ -1,4 +1,4 @@
-"""Decides when to write the newest snapshot to disk, once the job's ranks on this node have gone.
+"""Decides when to write the newest snapshot to disk.
 
 The snapshot outlives the ranks in the shim's memory, but not the job. To *persist* it, a separate process, the
 *writer*, turns it into a checkpoint. Normally:
@@ -11,16 +11,24 @@ The snapshot outlives the ranks in the shim's memory, but not the job. To *persi
 A node that may lose its allocation does not wait for step 2. A new attempt cancels the write. Nothing is written once
 the agent must exit (`state.exit_reason`) or the job is over (`state.released`).
 
+An *early write* begins before the ranks have gone, because a scheduler's kill may come first. They are then on their
+way to a distant save, or killed and slow to exit. Its checkpoint answers step 2, unless a newer snapshot has followed.
+
 Separately, `drive_disposal` deletes the checkpoints that a job no longer needs after its success.
 """
+
+from typing import Final
 
 from msgspec.structs import replace
 
 from zrun.agent.decisions.actions import CancelPersist, DeleteCheckpoints, PersistSnapshot
 from zrun.agent.decisions.state import NodeState
 from zrun.decisions.final_save import write_limit_s
-from zrun.wire.order import JobOrder
+from zrun.wire.order import End, JobOrder
 from zrun.wire.report import Doing, MemoryCopy, Persisted
+
+SLOW_EXIT_S: Final = 1.0
+"""A write waits this long for the exits of killed ranks."""
 
 
 def held_snapshot(state: NodeState) -> MemoryCopy | None:
@@ -43,20 +51,64 @@ def track_snapshots(state: NodeState) -> None:
         state.snapshot = MemoryCopy(max(steps), size)
 
 
+def early_write_at(state: NodeState) -> float | None:
+    """Return when an early write is due, or None. There is at most one before the ranks' kill, and one during it."""
+    record = state.record
+    if state.doing is not Doing.STOPPING or state.exit_reason or not state.shim_ready or state.order is None:
+        return None
+    if record.ending is None or record.ending.how in record.early_writes:
+        return None
+    if record.plan is None or not has_snapshot(state) or not _is_write_untried(state):
+        return None
+
+    if record.ending.how is not End.KILL:
+        return record.ending_since if state.order.persist_early else None
+    is_wanted = state.order.persist_early or _describe_risk(state)
+    return record.ending_since + SLOW_EXIT_S if is_wanted and record.is_kill_pending else None
+
+
+def drive_early_write(state: NodeState) -> None:
+    """Start an early write when it is due, and cancel it once the ranks have saved a later step."""
+    record = state.record
+    if record.is_write_early and record.stopped_at_step is not None and not record.save_failures:
+        cancel_write(state, "the ranks have saved")
+
+    due = early_write_at(state)
+    if due is None or state.now < due or record.ending is None or record.plan is None:
+        return
+    record.early_writes.add(record.ending.how)
+    record.is_writing = True
+    record.is_write_early = True
+    beside_ranks = record.ending.how is not End.KILL
+    why = "the ranks' save may come too late" if beside_ranks else "the killed ranks are slow to exit"
+    state.pending_actions.append(PersistSnapshot(record.plan, why, beside_ranks))
+
+
 def drive_persist(state: NodeState) -> None:
     """On an idle node, start the writer for a new request, or once without a request if the snapshot is at risk."""
     record = state.record
     if record.write_until is not None and state.now >= record.write_until:
+        record.is_write_early = False  # no second writer follows one that has stalled
         cancel_write(state, "the time for it ran out")
     if state.exit_reason or state.released or state.order is None:
         return
 
-    if state.order.persist > state.last_persist_request:
+    if record.is_write_early:  # its result decides whether another write is needed
+        if state.order.persist > state.last_persist_request:
+            record.write_until = None  # the coordinator enforces the deadline
+        elif record.write_until is None:
+            _limit_write(state)
+    elif state.order.persist > state.last_persist_request:
         _take_request(state, state.order.persist)
     elif state.snapshot is not None and _is_write_untried(state) and (risk := _describe_risk(state)):
-        # Allow time for twice the bytes: the node may also have to write the mirror that it holds for another node.
-        record.write_until = state.now + write_limit_s(2 * state.snapshot.bytes)
+        _limit_write(state)
         _start_write(state, risk)
+
+
+def _limit_write(state: NodeState) -> None:
+    """Allow time for twice the bytes: the node may also have to write the mirror that it holds for another node."""
+    size = state.snapshot.bytes if state.snapshot is not None else 0
+    state.record.write_until = state.now + write_limit_s(2 * size)
 
 
 def _take_request(state: NodeState, request: int) -> None:
@@ -97,7 +149,10 @@ def _describe_risk(state: NodeState) -> str:
 
 def _start_write(state: NodeState, why: str) -> None:
     record = state.record
-    if state.shim_ready and record.plan is not None:
+    written = record.early_checkpoint
+    if written is not None and state.snapshot is not None and written.step >= state.snapshot.step:
+        end_write(state, written)
+    elif state.shim_ready and record.plan is not None:
         record.is_writing = True
         state.pending_actions.append(PersistSnapshot(record.plan, why))
     else:
@@ -110,6 +165,12 @@ def end_write(state: NodeState, result: Persisted) -> None:
     record = state.record
     record.is_writing = False
     record.write_until = None
+    if not result.step and record.early_checkpoint is not None:
+        result = record.early_checkpoint
+    if record.is_write_early:
+        record.is_write_early = False
+        record.early_checkpoint = result if result.step else None
+        return
     record.write_result = result
 
     answered = state.persist_result.request if state.persist_result is not None else 0

@@ -44,6 +44,8 @@ from zrun.wire.report import Doing, JobReport, WarnLine
 
 _MAX_POLL_AGE_S: Final = 0.5
 """Heartbeats read longer ago than this predate a stall of the agent, and would make healthy ranks look hung."""
+_SNAPSHOT_DELAY_S: Final = 2.0
+"""While a snapshot is being written to disk, each poll holds back periodic snapshots for this long."""
 
 
 class JobRunner(Job):
@@ -176,6 +178,9 @@ class JobRunner(Job):
         # This recreates the attempt's directory if the script has deleted it.
         self.storage.restore(attempt.paths, first_rank=min(attempt.ranks))
         attempt.logs.poll()
+        if state.record.is_writing:
+            # All nodes' writers must find the same newest snapshot, and the ranks must not overwrite it.
+            attempt.heartbeats.delay_snapshots(time.monotonic() + _SNAPSHOT_DELAY_S)
 
         # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
         attempt.heartbeats.activity.store_port = state.record.port
@@ -339,9 +344,11 @@ class JobRunner(Job):
             case a.PrepareStandbys() | a.PrepareSpare() | a.HurryStandbys() | a.DropStandbys():
                 pass  # the shim is lost
 
-            case a.PersistSnapshot(plan, why):
+            case a.PersistSnapshot(plan, why, beside_ranks):
                 self.log.info("writing the newest snapshot to disk", why=why)
-                self.snapshot_writer.start(plan.node_rank, launcher.environment(plan, self.paths))
+                self.snapshot_writer.start(
+                    plan.node_rank, launcher.environment(plan, self.paths), beside_ranks=beside_ranks
+                )
             case a.CancelPersist(why):
                 self.log.info("cancelling the snapshot's write", why=why)
                 self.snapshot_writer.cancel()

@@ -149,14 +149,16 @@ class ShimLink:
 
             case "spawned" if message["name"] == snapshot_writer.NAME:
                 self._writer.handle_spawned(message["id"], message["pid"])
+            case "exited" if message["name"] == snapshot_writer.NAME:
+                self._writer.handle_exit(message)
+            case "not-spawned" if message["name"] == snapshot_writer.NAME:
+                self._not_spawned(message)
             case "exited" | "not-spawned" if job.shim is None or message["id"] != job.shim.latest_spawn_id:
                 pass  # refers to an earlier spawn
             case "exited" if message["name"] == "torchrun":
                 lines = job.read_log_tail(job.attempt.paths.torchrun_log) if job.attempt is not None else []
                 in_use = address_in_use("\n".join(lines))
                 job.feed(e.TorchrunExited(message["exit_code"], message["signal"], message["at"], in_use, lines))
-            case "exited" if message["name"] == snapshot_writer.NAME:
-                self._writer.handle_exit(message)
             case "exited":  # the only other kind of process is the setup commands'
                 self._launcher.end_setup(message)
             case "not-spawned":
@@ -228,6 +230,6 @@ class ShimLink:
         if message["name"] == "setup":
             job.feed(e.SetupEnded(job.failure(FailureKind.SETUP, text)))
         elif message["name"] == snapshot_writer.NAME:
-            self._writer.failed(text)
+            self._writer.failed(message["id"], text)
         else:
             job.feed(e.LaunchRefused(job.failure(FailureKind.LAUNCH, text)))

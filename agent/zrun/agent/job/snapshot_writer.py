@@ -1,4 +1,4 @@
-"""Writes the job's newest snapshot to disk after its ranks have gone, so that their last steps are not lost.
+"""Writes the job's newest snapshot to disk, so that the ranks' last steps are not lost.
 
 The work needs torch, so a separate process does it (zrun.state.snapshot.persist). decisions/snapshots.py says when.
 """
@@ -42,15 +42,17 @@ class SnapshotWriter:
         """Where the newest writer says what it works on."""
         return self._log_path.with_suffix(".status")
 
-    def start(self, node_rank: int, environment: dict[str, str]) -> None:
+    def start(self, node_rank: int, environment: dict[str, str], *, beside_ranks: bool) -> None:
         job = self._job
         assert job.shim is not None
         self._writer_count += 1
         arguments = [str(node_rank), str(self.status_file)]
+        if beside_ranks:
+            arguments.append("--beside-ranks")
         argv = [torchrun.python_of(job.spec), "-m", "zrun.state.snapshot.persist", *arguments]
         # Not in the working directory, where a file such as queue.py would shadow a standard module.
-        job.shim.spawn(NAME, argv, environment, str(self._log_path.parent), self._log_path, ranks=None)
-        self._spawn_id = job.shim.latest_spawn_id
+        job.shim.start_writer(self._writer_count, argv, environment, str(self._log_path.parent), self._log_path)
+        self._spawn_id = self._writer_count
         self._pid = None
 
     def handle_spawned(self, spawn_id: int, pid: int) -> None:
@@ -72,17 +74,17 @@ class SnapshotWriter:
         if exit_status["exit_code"] == 0:
             for line in reversed(lines):
                 with contextlib.suppress(ValueError, TypeError):  # a library may print a warning at exit
-                    self._report(msgspec.convert(json.loads(line) | {"request": 0}, Persisted))
+                    self._report(exit_status["id"], msgspec.convert(json.loads(line) | {"request": 0}, Persisted))
                     return
         how = exit_status["signal"] or f"code {exit_status['exit_code']}"
-        self.failed(": ".join([f"the writer ended with {how}", *lines[-1:]]))
+        self.failed(exit_status["id"], ": ".join([f"the writer ended with {how}", *lines[-1:]]))
 
-    def failed(self, why: str) -> None:
-        self._report(Persisted(request=0, error=why))
+    def failed(self, spawn_id: int, why: str) -> None:
+        self._report(spawn_id, Persisted(request=0, error=why))
 
-    def _report(self, result: Persisted) -> None:
+    def _report(self, spawn_id: int, result: Persisted) -> None:
         """Pass on the result, unless the writer was cancelled. The state machine replaces its request number, 0."""
-        if self._spawn_id is None:
+        if spawn_id != self._spawn_id:
             return
         self._spawn_id = None
         self._pid = None

@@ -71,8 +71,9 @@ class ChildWatch:
         self.woken_unix = time.time()
         """When the shim last woke up. The shim sets it, and it is reported as the time of an exit."""
 
-    def __len__(self) -> int:
-        return len(self._watched)
+    def awaits_exit(self, spared: Collection[int]) -> bool:
+        """Whether the exit of any process has not been reported yet, apart from those with the pids `spared`."""
+        return any(pid not in spared for pid in self._watched)
 
     @property
     def needs_polling(self) -> bool:
@@ -104,13 +105,15 @@ class ChildWatch:
         self._find_ranks()
 
     def report_killed(self) -> None:
-        """Report ranks that got SIGKILL without waiting for their exit, which first frees gigabytes of memory.
+        """Report ranks that a signal has killed without waiting for their exit, which first frees gigabytes of memory.
 
-        After any other signal, a process may still be writing a core dump.
+        After another signal than SIGKILL, a process may be writing a core dump until its exit begins.
         """
         for watched in [process for process in self._watched.values() if process.rank is not None]:
             stat = procfs.read_stat(watched.proc.pid)
-            if stat is not None and stat.proc == watched.proc and stat.exit_status == signal.SIGKILL:
+            if stat is None or stat.proc != watched.proc:
+                continue
+            if stat.exit_status == signal.SIGKILL or (stat.is_exiting and os.WIFSIGNALED(stat.exit_status)):
                 self._ended(watched, stat.exit_status, stat.ppid)
 
     @property

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from zrun.agent.shim.lease import MAX_PAUSE_S
-from zrun.agent.shim.messages import LeaseState, ShimMessage, ShimRequest, SpawnRequest
+from zrun.agent.shim.messages import SNAPSHOT_WRITER, LeaseState, ShimMessage, ShimRequest, SpawnRequest
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.ipc import guests
 from zrun.core.ipc.shim_start import start_shim
@@ -182,6 +182,10 @@ class ShimClient:
         if ranks is not None:
             request["ranks"] = list(ranks)
         self._send(request)
+
+    def start_writer(self, number: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
+        """Start a snapshot's writer, which `kill` spares. The messages about it have `number` as their id."""
+        self._send(_spawn_request(SNAPSHOT_WRITER, number, argv, env, cwd, log))
 
     def start_standby(self, rank: int, argv: Sequence[str], env: dict[str, str], cwd: str, log: Path) -> None:
         """Start a standby for `rank`. Answered by "standby-started", and then "standby-ready" or "standby-gone"."""

@@ -1,4 +1,8 @@
-"""Sends SIGKILL to a job's processes until none is left, or until the rest prove unkillable."""
+"""Sends SIGKILL to a job's processes until none is left, or until the rest prove unkillable.
+
+A killed process may take long to exit, because the GPU's driver unpins its host memory page by page: 26 s for 243 GB in
+https://github.com/sgl-project/sglang/pull/32829. It holds its GPU until then, so the kill is not complete before.
+"""
 
 import contextlib
 import os
@@ -12,12 +16,14 @@ from zrun.core.host import procfs
 from zrun.core.host.procfs import Proc
 
 KILL_LIMIT_S: Final = 5.0
-"""A process that survives SIGKILL for this long (state D) is reported as unkillable and retried later."""
-DYING_S: Final = 60.0
-"""The longer timeout for a killed process that is only waiting for CPU time."""
+"""If none of the survivors has been exiting for this long, they are reported as unkillable and retried later."""
+EXIT_LIMIT_S: Final = 300.0
+"""The longest wait for processes that are exiting."""
 HURRY_S: Final = 0.2
 """After this long, killed low-priority processes get normal priority so that they can exit."""
 _KILL_POLL_S: Final = 0.005
+_SLOW_AFTER_S: Final = 1.0
+_SLOW_POLL_S: Final = 0.1
 
 
 def kill_until_gone(
@@ -25,14 +31,18 @@ def kill_until_gone(
 ) -> set[Proc]:
     """Return the survivors. The `stuck` processes have survived an earlier kill, and are not waited for again."""
     began = time.monotonic()
+    exiting_seen_at = began
     watch.expect_none()  # stop looking out for new ranks
     while True:
         procs = finder.find_all()
-        waited_s = time.monotonic() - began
+        now = time.monotonic()
+        waited_s = now - began
+        is_slow = waited_s >= _SLOW_AFTER_S
+        if is_slow and any(map(_is_exiting, procs - stuck)):
+            exiting_seen_at = now
         all_stuck = bool(procs) and procs <= stuck
-        # `watch` is true while it has a process whose exit it has not reported yet.
-        all_gone = not procs and not watch
-        if all_stuck or all_gone or should_give_up(map(_state, procs), waited_s):
+        all_gone = not procs and not watch.awaits_exit(finder.spared)
+        if all_stuck or all_gone or should_give_up(waited_s, now - exiting_seen_at):
             watch.give_up(procs)
             return procs
 
@@ -42,23 +52,24 @@ def kill_until_gone(
         if waited_s >= HURRY_S:
             _raise_priority(procs)
 
-        time.sleep(_KILL_POLL_S)
+        time.sleep(_SLOW_POLL_S if is_slow else _KILL_POLL_S)
         # Stand in for the shim's main loop: note the time, and reap and report the processes that have exited.
         watch.woken_unix = time.time()
         watch.poll_processes(watch.all_pidfds())
         keep_alive()
 
 
-def should_give_up(states: Iterable[str], waited_s: float) -> bool:
-    """Whether to give up on processes that are in these states `waited_s` after SIGKILL."""
-    # A process in state R is runnable, and only needs CPU time to die.
-    return waited_s >= KILL_LIMIT_S and ("R" not in states or waited_s >= DYING_S)
+def should_give_up(waited_s: float, blocked_s: float) -> bool:
+    """Whether to give up `waited_s` after SIGKILL, if no process has been exiting in the last `blocked_s`."""
+    return blocked_s >= KILL_LIMIT_S or waited_s >= EXIT_LIMIT_S
 
 
-def _state(proc: Proc) -> str:
-    """Return the letter of the process's state in /proc, or X (dead) if it has gone."""
-    stat = procfs.read_stat(proc.pid)
-    return stat.state if stat is not None else "X"
+def _is_exiting(proc: Proc) -> bool:
+    """Whether any thread of a killed process is in its exit, or is runnable and so on its way there.
+
+    The last thread releases the memory and the devices. The main thread is often a zombie by then.
+    """
+    return any(thread.is_exiting or thread.state == "R" for thread in procfs.read_threads(proc.pid))
 
 
 def _raise_priority(procs: Iterable[Proc]) -> None:

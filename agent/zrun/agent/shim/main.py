@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -108,6 +109,8 @@ class Shim:
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
         self._quit = False
+        self._requests: deque[ShimRequest] = deque()
+        """The requests that have been read, and wait for their turn."""
 
     def run(self, *, grouped: bool) -> int:
         """Run until the agent quits or is lost, then clean up. With `grouped`, use a cgroup if possible."""
@@ -125,20 +128,23 @@ class Shim:
 
         try:
             self._standbys = Standbys(self._selector, self._agent.send, process_tree)
-            cleanup = process_tree.kill_all(self._watch)  # what an earlier shim has left
+            cleanup = process_tree.kill_all(self._watch, self._send_keepalive)  # what an earlier shim has left
             # `begin` starts to track this shim's processes, and returns how it does that, such as "cgroup".
             self._agent.send({"said": "ready", "means": process_tree.begin(grouped=grouped), **cleanup})
             while not self._over:
                 self._poll()
         finally:  # even after a bug, no process may outlive the shim
+            self._quit = True
+            for pid in self._spawned:  # even a snapshot's writer ends with the shim
+                process_tree.forget(pid)
             if self._agent.why_gone:
                 self._report_kill(self._agent.why_gone, self._stalled_s)
             if self._standbys is not None:
                 self._standbys.drop()
             self._agent.send({"said": "over", **self._kill_all()})
             process_tree.close()
-            self._memory.close()
             self._output.close()
+            self._memory.close()  # last, because freeing large snapshots takes longer than the agent waits
         return 0
 
     @property
@@ -163,24 +169,40 @@ class Shim:
         self._watch.woken_unix = time.time()  # the exits that this turn finds are reported with this time
         for key, _ in ready:
             if key.fileobj is self._agent.control:
-                for line in self._agent.read_requests():
-                    self._handle(json.loads(line))
+                self._requests.extend(map(json.loads, self._agent.read_requests()))
             elif key.fileobj == self._agent.keepalives:
                 self._agent.read_keepalives()
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
+        while self._requests:
+            self._handle(self._requests.popleft())
 
         # This reports starts and exits through `_send_after_output`.
         self._watch.poll_processes([key.fd for key, _ in ready])
-        # A rank that got SIGKILL first frees its memory, which is slow. Report it without waiting for the exit.
+        # A killed rank first frees its memory, which is slow. Report it without waiting for the exit.
         self._watch.report_killed()
         self._clock.tick(time.monotonic())
         self._check_agent()
-        if not self._agent.is_backlogged():  # keepalives must not fill the socket of an agent that is not reading
-            self._agent.send_keepalive()
+        self._send_keepalive()
         self._scan()
         if why := self._output.take_loss():
             self._agent.send({"said": "output-problem", "problem": f"the ranks' logs are missing output: {why}"})
+
+    def _send_keepalive(self) -> None:
+        if not self._agent.is_backlogged():  # keepalives must not fill the socket of an agent that is not reading
+            self._agent.send_keepalive()
+
+    def _serve_while_killing(self) -> None:
+        """Serve what cannot wait minutes for the ranks' exits: the lease, and the start of a snapshot's writer."""
+        self._send_keepalive()
+        if self._over:
+            return
+        if any(key.fileobj is self._agent.control for key, _ in self._selector.select(0)):
+            self._requests.extend(map(json.loads, self._agent.read_requests()))
+        for request in list(self._requests):
+            if request["do"] == "lease-state" or (request["do"] == "spawn" and request["name"] == SNAPSHOT_WRITER):
+                self._requests.remove(request)
+                self._handle(request)
 
     def _check_agent(self) -> None:
         """Kill the ranks if the agent has stalled for longer than the lease allows."""
@@ -297,28 +319,33 @@ class Shim:
         """
         assert self._process_tree is not None
         enter = self._process_tree.enter  # the child calls this before it executes its program
+        name = request["name"]
+        # A snapshot's writer may run beside the ranks, and must survive their kill. So it stays out of their cgroup.
+        is_writer = name == SNAPSHOT_WRITER
 
         def enter_with_sigterm_blocked() -> None:
             """Shield the child from a SIGTERM to all of the job's processes, as at a preemption.
 
             torchrun would forward the signal and kill the ranks 30 s later. A snapshot's writer would die of it.
             """
-            enter()
+            if not is_writer:
+                enter()
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
-        name = request["name"]
         self._register_tmpdir(request)
         try:
             # Only torchrun's request has `ranks`, as [first, count].
             if ranks := request.get("ranks"):
                 self._memory.make(range(ranks[0], ranks[0] + ranks[1]))
             stdin = self._ranks_stdin if ranks else subprocess.DEVNULL
-            outlasts_sigterm = bool(ranks) or name == SNAPSHOT_WRITER
+            outlasts_sigterm = bool(ranks) or is_writer
             child = Spawned(request, stdin, prepare=enter_with_sigterm_blocked if outlasts_sigterm else enter)
         except OSError as error:
             self._agent.send(_not_spawned(name, request["id"], error))
             return
 
+        if is_writer:
+            self._process_tree.exempt_from_kill(child.pid)
         self._spawned[child.pid] = child
         self._watch.add(child.pid, name, request["id"], request.get("ranks"))
         self._agent.send({"said": "spawned", "name": name, "id": request["id"], "pid": child.pid})
@@ -343,15 +370,17 @@ class Shim:
     def _kill_all(self) -> CleanupResult:
         """Kill the job's processes, wait for them to exit and remove their leftovers."""
         assert self._process_tree is not None
-        cleanup = self._process_tree.kill_all(self._watch)
+        cleanup = self._process_tree.kill_all(self._watch, self._serve_while_killing)
         self._output.close_streams()
-        # No message was read during the kill, so that time must not count as the agent's silence.
+        # No keepalive was read during the kill, so that time must not count as the agent's silence.
         self._agent.reset_silence()
         return cleanup
 
     def _reaped(self, pid: int) -> None:
         if self._process_tree is not None:
             self._process_tree.record_reaped(pid)
+            if pid in self._spawned:
+                self._process_tree.forget(pid)
 
     def _send_after_output(self, message: ShimMessage) -> None:
         """Report a start or an exit, after copying pending output, so that the agent finds the rank's last lines."""

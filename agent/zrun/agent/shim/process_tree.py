@@ -141,10 +141,10 @@ class ProcessTree:
         """Return zrun's folders in /dev/shm, one per attempt, in which the ranks list the resources they create."""
         return list(self._shm.glob(f"zrun-{self._job}-*-{boot[:4]}"))
 
-    def kill_all(self, watch: ChildWatch) -> CleanupResult:
-        """Kill all processes, wait for them to exit and remove their leftovers."""
+    def kill_all(self, watch: ChildWatch, meanwhile: Callable[[], None]) -> CleanupResult:
+        """Kill all processes, wait for them to exit and remove their leftovers. The wait calls `meanwhile`."""
         scan_error = self._scan(closely=True)
-        self.stuck = kill_until_gone(self._finder, watch, self.stuck, self._keep_alive)
+        self.stuck = kill_until_gone(self._finder, watch, self.stuck, meanwhile)
         stuck = [
             f"{procfs.describe(proc)} {UNKILLABLE_MARKER}" for proc in sorted(self.stuck, key=lambda proc: proc.pid)
         ]

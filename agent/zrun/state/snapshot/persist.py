@@ -1,6 +1,6 @@
-"""Writes a job's newest complete snapshot to disk as an ordinary checkpoint, after its ranks have gone.
+"""Writes a job's newest complete snapshot to disk as an ordinary checkpoint, without its ranks.
 
-Usage: python -m zrun.state.snapshot.persist NODE_RANK [STATUS_FILE]
+Usage: python -m zrun.state.snapshot.persist NODE_RANK [STATUS_FILE [--beside-ranks]]
 
 A *draft* is the folder of the unfinished checkpoint. Its *layout* says which ranks have a file, and has an id by which
 writers see that they write the same thing. A *receipt* in the draft says that one rank's file is complete.
@@ -14,6 +14,9 @@ writers have no leader and no rendezvous, because any of them may be missing:
 
 A writer puts its layout's id into STATUS_FILE. Its agent shows that to the other nodes for as long as the writer lives,
 so they know which nodes have a writer. A writer that is alone writes all files.
+
+With --beside-ranks, the ranks are still on their way to a final save. The writer then leaves room for that on the disk,
+and writes nothing if they are saving already.
 
 No other checkpoint is deleted. The last line of the output is the result, as JSON.
 """
@@ -36,6 +39,7 @@ from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint import drafts, frozen_store
 from zrun.formats.checkpoint.directory import CheckpointInfo, claimed_resume_steps, overtaken_by, scan
 from zrun.formats.checkpoint.drafts import Draft
+from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.write_errors import explain_error, is_full
 from zrun.state.snapshot.contents import SnapshotKey
@@ -60,8 +64,11 @@ def main() -> None:
     started_at = time.monotonic()
     directory = parse_location(env.get(env.CHECKPOINT_DIR))
     status = Path(sys.argv[2]) if sys.argv[2:] else None
+    beside_ranks = "--beside-ranks" in sys.argv[3:]
     try:
-        result = persist_newest(directory, env.get(env.JOB), env.get(env.NAME), int(sys.argv[1]), status)
+        result = persist_newest(
+            directory, env.get(env.JOB), env.get(env.NAME), int(sys.argv[1]), status, beside_ranks=beside_ranks
+        )
     except OSError as error:
         result = {"error": str(explain_error(error, directory))}
     except CheckpointError as error:
@@ -70,7 +77,13 @@ def main() -> None:
 
 
 def persist_newest(
-    directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None = None
+    directory: StoragePath,
+    job: str,
+    name: str,
+    node_rank: int,
+    status: Path | None = None,
+    *,
+    beside_ranks: bool = False,
 ) -> dict[str, Any]:
     """Take part in writing the newest snapshot that is complete and intact, unless a checkpoint is as new.
 
@@ -88,17 +101,18 @@ def persist_newest(
 
     find_newest = partial(_find_newest, directory, job)
     previous = reads.retry(find_newest)
-    NodeWriter(directory, job, name, node_rank, status).run()
+    NodeWriter(directory, job, name, node_rank, status, beside_ranks=beside_ranks).run()
     newest = reads.retry(find_newest)
     # No writer has added a checkpoint, as when the disk was already as new as the snapshots.
     if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
         return {}
 
     # Checkpoints that omit frozen tensors share one copy of them, the frozen store. Delete it if none needs it, unless
-    # `_check_fence` raises because a later attempt has begun, which may be filling the store.
-    with suppress(OSError, CheckpointError):
-        _check_fence(directory, job)
-        frozen_store.remove_unused(directory)
+    # ranks may be filling it: those of this attempt, or of a later one, for which `_check_fence` raises.
+    if not beside_ranks:
+        with suppress(OSError, CheckpointError):
+            _check_fence(directory, job)
+            frozen_store.remove_unused(directory)
     manifest = newest.manifest
     return {
         "attempt": manifest.attempt,
@@ -120,7 +134,10 @@ class NodeWriter:
     any node has finished. It stays until the commit, to take over from a writer that dies.
     """
 
-    def __init__(self, directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None) -> None:
+    def __init__(
+        self, directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None, *, beside_ranks: bool
+    ) -> None:
+        self._beside_ranks = beside_ranks
         self._directory = directory
         self._job = job
         self._name = name
@@ -192,6 +209,8 @@ class NodeWriter:
 
     def _write(self, key: SnapshotKey, files: RankFiles, survey: SnapshotSurvey) -> None:
         """Write missing files until the draft is committed, by this writer or by another one."""
+        if self._beside_ranks and self._would_hinder_ranks(key, files):
+            return
         layout = files.layout
         if self._status_file is not None:
             with suppress(OSError):  # the others then take this writer for one that is still starting
@@ -228,6 +247,14 @@ class NodeWriter:
             else:
                 # Other writers are at work on all the missing files.
                 time.sleep(_PAUSE_PER_NODE_S * survey.nodes)
+
+    def _would_hinder_ranks(self, key: SnapshotKey, files: RankFiles) -> bool:
+        """Whether the ranks are saving this step or a later one, or the disk lacks the space for two checkpoints."""
+        for folder, step, attempt in list_unfinished(self._directory):
+            if attempt == key.attempt and step >= key.step and not drafts.has_draft_name(folder):
+                return True
+        # A negative value means that the free space is unknown.
+        return 0 <= get_storage(self._directory).free_bytes(self._directory) < 2 * files.bytes
 
     def _write_rank(self, draft: Draft, files: RankFiles, rank: int) -> int:
         token = secrets.token_hex(4)

@@ -1,6 +1,6 @@
 """Lays a snapshot out as a checkpoint with one file for each rank, and writes those files.
 
-persist.py uses this after the ranks have gone. A *slot* is a rank's snapshot file in memory, and the *catalog* says
+persist.py uses this in place of the ranks. A *slot* is a rank's snapshot file in memory, and the *catalog* says
 which rank stores which piece of each tensor. A slot already has every digest, so its bytes are only verified and
 copied.
 
@@ -72,6 +72,11 @@ class RankFiles:
         notes = [note for header in headers if (note := header.get("frozen"))]
         self._omission = Omission(notes, frozen_store.store_in(directory))
         self._omission_lock = threading.Lock()
+
+    @property
+    def bytes(self) -> int:
+        """The size of all files' tensors, if none is omitted that the snapshot has."""
+        return sum(shard.end - shard.start for stored in self._by_rank.values() for _, shard in stored)
 
     def write(self, rank: int, path: StoragePath) -> Receipt:
         """Write one rank's file. Thread-safe. Raises OSError, DiskFullError or DamagedError."""

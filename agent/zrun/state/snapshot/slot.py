@@ -6,6 +6,7 @@ The file holds the tensor bytes, then JSON that describes them, then a seal. Wit
 import mmap
 import os
 from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -259,7 +260,11 @@ class Slot:
                 # Cut off the old seal before the file grows.
                 file.truncate(max(0, os.fstat(file.fileno()).st_size - SEAL.size))
                 resize_for_mapping(file.fileno(), size)  # a full file system raises here, instead of a later SIGBUS
-            data = torch.frombuffer(mmap.mmap(file.fileno(), size, flags=flags), dtype=torch.uint8)
+            mapping = mmap.mmap(file.fileno(), size, flags=flags)
+        # A rank that aborts would otherwise write its snapshots into its core dump, and the restart would wait.
+        with suppress(OSError, AttributeError):  # a sandbox or a build of Python may lack it
+            mapping.madvise(mmap.MADV_DONTDUMP)
+        data = torch.frombuffer(mapping, dtype=torch.uint8)
 
         self._size = size
         self._allocated = size if is_small else 0

@@ -125,6 +125,8 @@ class WatchdogState:
 
     judged_deadline: float | None = None
     """The deadline of a stop, once it has been judged whether the final save fits before it."""
+    stops_seen_at: dict[int, float] = field(default_factory=dict)
+    """By attempt: when a stop with an unknown deadline was first seen."""
     stop_steps: dict[int, int] = field(default_factory=dict)
     """By attempt, the step at which the final save is expected."""
 

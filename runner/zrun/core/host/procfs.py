@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _LONGEST_COMMAND: Final = 60
+_PF_EXITING: Final = 0x4
+"""A thread's flag, from https://github.com/torvalds/linux/blob/master/include/linux/sched.h."""
 PROC: Final = Path("/proc")
 TICKS_S: Final = os.sysconf("SC_CLK_TCK")
 """Clock ticks per second, the unit of the times in /proc."""
@@ -73,6 +75,8 @@ class ProcessStat(NamedTuple):
     exit_status: int
     """The wait status of a zombie, or of a process that is still exiting."""
     session: int
+    is_exiting: bool
+    """Whether the main thread has begun its exit in the kernel, which comes after any core dump."""
 
     @property
     def proc(self) -> Proc:
@@ -102,7 +106,14 @@ def read_stat(pid: int | str = "self") -> ProcessStat | None:
         reaped_cpu_s=(int(fields[13]) + int(fields[14])) / TICKS_S,
         exit_status=int(fields[49]),
         session=int(fields[3]),
+        is_exiting=bool(int(fields[6]) & _PF_EXITING),
     )
+
+
+def read_threads(pid: int) -> list[ProcessStat]:
+    """Return the status of each thread that has not ended. Its `state` and `is_exiting` are that thread's own."""
+    stats = (read_stat(f"{pid}/task/{task.name}") for task in list_or_empty(PROC / str(pid) / "task"))
+    return [stat for stat in stats if stat is not None and stat.state not in "ZX"]
 
 
 def pids() -> list[int]:

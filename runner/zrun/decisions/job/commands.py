@@ -19,15 +19,14 @@ from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import PendingStop
 from zrun.decisions.job.stop import preempt, request_stop, restart_gracefully
 from zrun.decisions.policy import Policy
-from zrun.decisions.transitions import TRAINING, Stage
+from zrun.decisions.transitions import LEAVING, TRAINING, Stage
 from zrun.wire.order import End
 
 
 def handle_command(context: EventContext, command: Command) -> None:
     """Carry out a user's or a scheduler's request, or record why it is ignored.
 
-    The last three commands are notices from zrun itself: the final save would miss its deadline (`save_too_slow`), a
-    new launch has taken over the job (`relaunched`), or a scheduler has killed the previous allocation (`fenced`).
+    The last four commands are notices from zrun itself, which `Command` explains.
     """
     who = f" by {command.who}" if command.who else ""
     spec = context.spec
@@ -54,6 +53,8 @@ def handle_command(context: EventContext, command: Command) -> None:
             _save(context, who)
         case "save_too_slow":
             _skip_final_save(context, str(command.options.get("why")))
+        case "save_far_off":
+            _write_snapshot_first(context)
         case "relaunched":
             handle_relaunch(context)
         # The scheduler has killed the nodes that have not reconnected, so their leases need not run out.
@@ -91,6 +92,13 @@ def _skip_final_save(context: EventContext, why: str) -> None:
         return
     job.pending_stop = replace(request.as_kill(), why=f"{request.why}; {why}")
     context.set_reason(job.pending_stop.why)
+
+
+def _write_snapshot_first(context: EventContext) -> None:
+    job = context.job
+    if job.stage in LEAVING and job.latest_attempt is not None:
+        job.latest_attempt.is_save_far_off = True
+        context.set_reason(f"{job.reason}; the time left is unknown, so the newest snapshot goes to disk first")
 
 
 def _restart(context: EventContext, why: str) -> None:

@@ -24,7 +24,7 @@ from zrun.decisions.actions import SendDesiredState
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.launch_plan import build_launch_plan, build_spare_plan
 from zrun.decisions.job.membership.node_faults import nodes_under_start_check
-from zrun.decisions.job.persist import is_writer
+from zrun.decisions.job.persist import is_writer, should_write_early
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
@@ -109,6 +109,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
     requests = (
         job.save,
         job.persist_requests,
+        should_write_early(job),
         job.spent.sync_steps,
         _incident_to_collect(job),
         _normalize_ending(_ending(job)),
@@ -157,7 +158,12 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         return _running_order(job, current, assignment, node)
     ending = _ending(job)
     return JobOrder(
-        ending=ending, attempt=current.number, collect=_incident_to_collect(job), why=ending.why, common=current.common
+        ending=ending,
+        attempt=current.number,
+        collect=_incident_to_collect(job),
+        why=ending.why,
+        common=current.common,
+        persist_early=should_write_early(job),
     )
 
 

@@ -6,6 +6,7 @@ first success is the result. The write has failed only once no node can succeed 
 - Every end but success passes through `end_job_after_persisting`. The job waits in PERSISTING, and then ends as was
   decided, whatever the outcome. The wait ends early at `zrun stop --now`, and at the deadline of a preemption.
 - A job that lacks a node writes while it waits for one. Its next attempt does not wait for that write.
+- A stopping job may begin the write before its ranks have gone. The nodes report its result only when they are asked.
 
 `_order_write` numbers the request and names its writers, and orders.py tells them. Each answers with a `Persisted`,
 whose `step` is 0 unless a checkpoint was written. machine.py calls `take_result` or `advance_persisting` after every
@@ -28,6 +29,7 @@ from zrun.decisions.job.progress import handle_checkpoint
 from zrun.decisions.job.state import Conclusion, Job, Member, SnapshotWrite
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
+from zrun.wire.order import End
 from zrun.wire.report import Persisted
 
 DEADLINE: Final = "persist"
@@ -71,6 +73,15 @@ def write_while_waiting(context: EventContext) -> None:
     # Write only before a retry. After `zrun resume`, the snapshot may hold steps that the user wants to discard.
     if job.stage is Stage.RETRYING and job.rollback_step is None and (holders := _find_holders(job)):
         _order_write(job, holders)
+
+
+def should_write_early(job: Job) -> bool:
+    """Return whether the nodes of a stopping job should begin the write before their ranks have gone."""
+    request = job.pending_stop
+    if job.policy < Policy.V9 or request is None or request.by_force or job.latest_attempt is None:
+        return False
+    is_save_given_up = job.stage is Stage.STOPPING and request.how is End.KILL
+    return (is_save_given_up or job.latest_attempt.is_save_far_off) and not _is_state_refused(job)
 
 
 def _order_write(job: Job, holders: list[Member]) -> None:

@@ -214,6 +214,8 @@ class AttemptRecord(_AssignmentCache):
     """From the end of the restore until `started_at`."""
     killed_at: float | None = None
     """During a stop, when a scheduler is expected to kill the attempt."""
+    is_save_far_off: bool = False
+    """During a stop, the nodes write the newest snapshot to disk while the ranks go on to their save."""
     skipped: list[dict[str, str]] = field(default_factory=list)
     """The checkpoints that it could not resume from, each as {"path": ..., "reason": ...}."""
 

@@ -18,6 +18,7 @@ from zrun.decisions.job.orders import KILL_S
 from zrun.decisions.job.recovery.save_wait import next_save_wait_s
 from zrun.decisions.job.state import Conclusion, PendingStop
 from zrun.decisions.job.stop_hangs import cancel_fault_timers
+from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 from zrun.wire.order import End
 
@@ -87,8 +88,16 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
     context.job.pending_stop = PendingStop(
         what, how, allowed_s, new.why, timed_out=old.timed_out, by_force=force, signal=old.signal, hold_s=hold_s
     )
-    context.set_timer(STOP, allowed_s + GUARD_S)
+    _set_stop_timer(context, allowed_s)
     context.set_reason(new.why)
+
+
+def _set_stop_timer(context: EventContext, allowed_s: float) -> None:
+    """End the grace period `allowed_s` from now, unless an earlier request ends it sooner."""
+    due = context.now + (allowed_s + GUARD_S)
+    if context.job.policy >= Policy.V9:
+        due = min(due, context.job.timers.get(STOP, math.inf))
+    context.set_timer_at(STOP, due)
 
 
 def abort(context: EventContext, why: str) -> None:

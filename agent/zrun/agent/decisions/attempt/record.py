@@ -11,7 +11,7 @@ from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.decisions.stop_step import StopProposal
 from zrun.wire.metrics import BadLoss
-from zrun.wire.order import Ending, LaunchPlan
+from zrun.wire.order import End, Ending, LaunchPlan
 from zrun.wire.report import CheckpointInfo, CommonAnswer, Persisted, Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk
 
@@ -132,10 +132,16 @@ class AttemptRecord:
 
     # Writing the last snapshot to disk (snapshots.py)
     is_writing: bool = False
-    """Whether the snapshot's writer is running, after this attempt's ranks have gone."""
+    """Whether the snapshot's writer is running."""
     write_until: float | None = None
     """Its deadline, unless the coordinator has ordered the write and keeps the time."""
     write_result: Persisted | None = None
+    is_write_early: bool = False
+    """Whether the running writer was started before the ranks had gone."""
+    early_writes: set[End] = field(default_factory=set)
+    """The stages of the stop in which such a writer has been started."""
+    early_checkpoint: Persisted | None = None
+    """The checkpoint that one has written."""
 
     # Ranks that the script has started itself (spawned.py)
     groups: list[SpawnedGroup] = field(default_factory=list)
