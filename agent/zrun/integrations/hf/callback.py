@@ -116,7 +116,7 @@ class ZrunCallback(train_call.ResumingCallback):
         # The ranks may have listed the directory at different times.
         argument = sealed.consensus.broadcast_from_rank_zero(argument)
         # The script's own argument takes precedence over the job's setting.
-        if argument is False or (sealed.context.settings.resume == "never" and not argument):
+        if sealed.context.settings.resume == "never" and not argument:
             return Selection(None)
 
         output = Path(args.output_dir).absolute()

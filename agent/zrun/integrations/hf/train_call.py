@@ -73,6 +73,8 @@ class TrainCall:
         self.trainer = trainer
         self.loop: ManagedLoop | None = None
         """Set if zrun saves its own state of this training."""
+        if requested is False:  # Trainer.train() itself begins by turning False into None
+            requested = None
         self._requested = os.fspath(requested) if isinstance(requested, os.PathLike) else requested
         self._create_loop = engine
         self._trainer_checkpoint: Any = None
@@ -145,9 +147,8 @@ class TrainCall:
         """Create the `loop`, and have the ranks agree on zrun's `state`, a `checkpoint` of Trainer's, or neither."""
         trainer = self.trainer
         searches_hyperparameters = getattr(trainer, "hp_search_backend", None) is not None
-        # Leave the call alone if the feature is off, if the script has passed `resume_from_checkpoint=False`, or in a
-        # hyperparameter search, where every trial is a training of its own.
-        if not is_on("trainer-resume") or self._requested is False or searches_hyperparameters:
+        # In a hyperparameter search, every trial is a training of its own.
+        if not is_on("trainer-resume") or searches_hyperparameters:
             return ResumeSource()
 
         if self._create_loop is not None:
