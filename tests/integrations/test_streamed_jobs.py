@@ -43,31 +43,34 @@ def test_each_restart_continues_at_the_right_sample(make_job, loop, source):
 
 
 @pytest.mark.parametrize(
-    ("loop", "memory"),
+    ("loop", "memory", "stream"),
     [
-        ("transformers", "1 steps"),
-        ("transformers", "'off'"),
-        ("lightning", "1 steps"),
-        ("lightning-epoch", "1 steps"),
-        ("session", "1 steps"),
-        ("plain", "1 steps"),
+        *product(["transformers", "lightning", "session", "plain"], ["1 steps"], ["declared", "ordinary"]),
+        *product(["transformers", "lightning-checkpoint"], ["'off'"], ["declared", "ordinary"]),
+        ("lightning-epoch", "1 steps", "declared"),
+        ("lightning-own-offset", "'off'", "ordinary"),
+        ("lightning-own-offset", "1 steps", "ordinary"),
     ],
 )
-def test_a_resampled_stream_is_read_again_only_if_its_end_ends_the_training(make_job, loop, memory):
+def test_a_stream_that_does_not_repeat_keeps_its_position_unless_it_declares_none(make_job, loop, memory, stream):
     capture = "checkpoint.capture_loop: true" if loop == "plain" else ""
     script = SCRIPT.with_name("resampled.py")
-    job = make_job(f"{script} {loop}", every=1000, memory=memory, extra=capture, env=OFFLINE)
+    job = make_job(f"{script} {loop} {stream}", every=1000, memory=memory, extra=capture, env=OFFLINE)
     assert job.run(timeout=400) == 0, job.story()
 
-    is_read_again = loop == "lightning-epoch"
+    is_read_again = stream == "ordinary" or loop == "lightning-epoch"
+    rows_per_step = 2 if loop == "transformers" else 1  # under Trainer, rank 0 reads for both ranks
     for attempt, rank in product((2, 3), (0, 1)):
         matches = (re.fullmatch(r"step (\d+) row (\d+)", line["msg"]) for line in job.log_lines(attempt, rank))
         # A captured loop has saved the batch of its first step, so the second one shows the stream's position.
         step, row = map(int, list(filter(None, matches))[1].groups())
         assert step > 90, job.story()
-        assert row > 90 if is_read_again else row < 25
+        assert abs(row - rows_per_step * step) <= 2 if is_read_again else row < 25
 
     assert job.verdict["step"] == 120
-    risks = job.verdict["resume_risks"]
-    assert {risk["code"] for risk in risks} == {"batch-differs"}
-    assert any("continues near" in risk["what"] for risk in risks) != is_read_again
+    risks = [risk for risk in job.verdict["resume_risks"] if "Lightning's checkpoint lacks" not in risk["what"]]
+    is_left_to_script = (loop, memory) == ("lightning-own-offset", "'off'")
+    assert {risk["code"] for risk in risks} == (set() if is_left_to_script else {"batch-differs"})
+    assert any("has no position" in risk["what"] for risk in risks) != is_read_again
+    if stream == "ordinary" and not is_left_to_script:
+        assert any("zrun_has_position = False" in risk["hint"] for risk in risks)

@@ -5,8 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 import torch
-from tests.golden.records.conftest import each_release, last_checkpoint
-from tests.support.golden.releases import version_of
+from tests.golden.records.conftest import each_release
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
@@ -17,7 +16,6 @@ from zrun.restart.resume import call_history
 from zrun.restart.resume.settings import of_groups
 from zrun.restart.verify.learning_rates import LearningRates
 from zrun.restart.verify.step_recorder import StepRecorder
-from zrun.state.loaders.first_batches import COMPARED_BATCHES, FirstBatches
 from zrun.state.resume import checkpoint_positions
 from zrun.state.session import optimizer_settings
 from zrun.watch.objects.digests import host_digest
@@ -42,42 +40,6 @@ def test_a_checkpoint_of_trainer_has_its_position_in_the_stream(ledger):
     position = checkpoint_positions.load(SimpleNamespace(id=training.id, gather=lambda value: [value]), 16)
     assert (position["epoch"], position["reader"]["batches"]) == (0, 16)
     assert position["reader"]["streams"][0]["position"] == 17  # Accelerate reads one batch ahead
-
-
-class Stream(torch.utils.data.IterableDataset):
-    """Stands for the stream of a stored job."""
-
-    def __iter__(self):
-        return iter(())
-
-
-def has_other_order(saved, batch, workers):
-    """Whether a resume gives up on a stream that now yields `batch` throughout."""
-    first_batches = FirstBatches([torch.utils.data.DataLoader(Stream(), num_workers=workers)])
-    first_batches.load_state_dict(saved.get("first_batches"))
-    for position in range(COMPARED_BATCHES):
-        first_batches.add(position, batch)
-    return first_batches.have_other_order()
-
-
-@each_release("failed-stream")
-def test_trainers_stream_is_recognized_by_its_first_batches(archive, run):
-    with last_checkpoint(run) as source:
-        saved = source.values["extra:trainer-data"]
-
-    rows = torch.stack([torch.randint(16, (6,), generator=torch.Generator().manual_seed(row)) for row in (1, 2)])
-    has_digests = version_of(archive.parent) >= (0, 7)
-    assert not has_other_order(saved, {"input_ids": rows}, workers=2)
-    assert has_other_order(saved, {"input_ids": rows + 1}, workers=2) == has_digests
-
-
-@each_release("run-session-stream")
-def test_another_order_of_a_sessions_stream_is_noticed(archive, run):
-    with last_checkpoint(run) as source:
-        saved = source.values["data/sampler"]
-
-    has_digests = version_of(archive.parent) >= (0, 7)
-    assert has_other_order(saved, torch.zeros(8, 4), workers=0) == has_digests
 
 
 @each_release("failed-stream")

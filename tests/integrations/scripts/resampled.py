@@ -1,4 +1,4 @@
-"""Trains on a stream that never repeats: resampled.py LOOP. The last rank is killed twice.
+"""Trains on a stream that never repeats: resampled.py LOOP [declared]. The last rank is killed twice.
 
 Each rank prints its steps, and how far the stream has been read.
 """
@@ -21,16 +21,19 @@ KILLS = (103, 113)
 class Resampled(IterableDataset):
     """A sample's `row` is its position in its worker's pass, blurred so that it does not identify the sample."""
 
-    def __init__(self, rows=None):
+    zrun_has_position = False if "declared" in sys.argv else None
+
+    def __init__(self, rows=None, offset=0):
         self.rows = rows
+        self.offset = offset
 
     def __iter__(self):
-        for row in count() if self.rows is None else range(self.rows):
+        for row in count(self.offset) if self.rows is None else range(self.rows):
             yield {"row": torch.tensor([row + random.SystemRandom().random() / 2])}
 
 
-def make_loader(rows=None):
-    return DataLoader(Resampled(rows), 2, num_workers=2)
+def make_loader(rows=None, offset=0):
+    return DataLoader(Resampled(rows, offset), 2, num_workers=2)
 
 
 def loss_of(layer, step, row):
@@ -62,7 +65,7 @@ def with_transformers():
     trainer.train()
 
 
-def with_lightning(rows=None, **limit):
+def with_lightning(rows=None, save_steps=None, has_offset=False, **limit):
     import lightning
 
     class Model(lightning.LightningModule):
@@ -76,8 +79,14 @@ def with_lightning(rows=None, **limit):
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters())
 
-    trainer = lightning.Trainer(accelerator="cpu", devices=WORLD, logger=False, enable_progress_bar=False, **limit)
-    trainer.fit(Model(), make_loader(rows))
+        def train_dataloader(self):
+            return make_loader(rows, offset=self.global_step if has_offset else 0)
+
+    saves = lightning.pytorch.callbacks.ModelCheckpoint(every_n_train_steps=save_steps)
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=WORLD, logger=False, enable_progress_bar=False, callbacks=[saves], **limit
+    )
+    trainer.fit(Model())
 
 
 def make_model():
@@ -114,6 +123,10 @@ match sys.argv[1]:
         with_transformers()
     case "lightning":
         with_lightning(max_steps=STEPS)
+    case "lightning-checkpoint":
+        with_lightning(max_steps=STEPS, save_steps=10)
+    case "lightning-own-offset":
+        with_lightning(max_steps=STEPS, save_steps=10, has_offset=True)
     case "lightning-epoch":
         with_lightning(rows=STEPS, max_epochs=1)
     case "session":

@@ -1,6 +1,5 @@
-"""A resume stops reading a stream that has another order than before, and no other stream."""
+"""A resume reads a stream up to its position, unless the stream declares that it has none."""
 
-import dataclasses
 import itertools
 import random
 
@@ -9,17 +8,18 @@ import torch
 from tests.state.cursor.loops import Rows, attempt, count_load, loads
 from torch.utils.data import DataLoader, IterableDataset
 
-from zrun.state.loaders.first_batches import OTHER_ORDER
 from zrun.state.loaders.outcome import Quality, SeekOutcome
-from zrun.watch.rank.context import current_rank
+from zrun.state.loaders.resampling import NOT_READ_AGAIN, has_declared_end, has_position
 
-REPORT = (OTHER_ORDER.risk, OTHER_ORDER.what)
+REPORT = (NOT_READ_AGAIN.risk, NOT_READ_AGAIN.what)
 unseeded = random.SystemRandom().random
 
 
 class Endless(IterableDataset):
     def __init__(self, sample):
         self.sample = sample
+        if sample is resampled:
+            self.zrun_has_position = False
 
     def __iter__(self):
         for row in itertools.count():
@@ -48,13 +48,14 @@ def test_each_restart_of_a_resampled_stream_trains_at_once(said, workers):
     assert set(said.risks) == {REPORT}
 
 
-def test_labels_show_that_only_the_augmentation_differs(said):
-    def augmented(row):
-        return {"input": unseeded(), "label": row}
+def test_other_batches_do_not_end_the_reading(said):
+    def blurred(row):
+        return row + unseeded() / 2
 
-    _, saved = train(augmented, stop=100)
-    steps, _ = train(augmented, saved)
-    assert "tensor([200, 201])" in steps[0][0]
+    _, saved = train(blurred, stop=100)
+    steps, _ = train(blurred, saved)
+    assert steps[0][0].startswith("tensor([200.")
+    assert [code for code, _ in said.risks] == ["batch-differs"]
     assert REPORT not in said.risks
 
 
@@ -67,40 +68,36 @@ def test_a_stream_that_shares_its_generator_with_the_steps_resumes_exactly(said)
     assert said.risks == []
 
 
-def test_a_rank_gives_up_with_another(said):
-    def gather(value):
-        return [value, True] if isinstance(value, bool) else [value]
-
-    _, saved = train(int, stop=100)
-    steps, _ = train(int, saved, gather=gather)
-    assert steps[0][0] == "tensor([16, 17])"
-    assert said.risks == [REPORT]
-
-
-def test_no_rank_waits_for_one_that_has_no_stream():
-    def gather(value):
-        assert isinstance(value, SeekOutcome)
-        return [value, SeekOutcome(Quality.FAILED, is_followed=False)]
-
+def test_all_ranks_read_if_one_has_a_position(said):
     _, saved = train(resampled, stop=100)
-    train(resampled, saved, gather=gather)
-    assert loads.value >= 220
-
-
-@pytest.mark.parametrize("reason", ["strict", "other ranks", "an earlier release"])
-def test_it_reads_on_with(said, monkeypatch, reason):
-    rank = current_rank()
-    _, saved = train(resampled, stop=100)
-    if reason == "strict":
-        monkeypatch.setattr(rank, "settings", dataclasses.replace(rank.settings, strict=True))
-    elif reason == "other ranks":
-        monkeypatch.setattr(rank, "world_size", 2)
-    else:
-        del saved["reader"]["first_batches"]
-
-    train(resampled, saved)
+    train(resampled, saved, gather=lambda own: [own, SeekOutcome(Quality.FAILED)])
     assert loads.value >= 220
     assert REPORT not in said.risks
+
+
+@pytest.mark.extended
+def test_only_shards_that_webdataset_draws_anew_have_no_position():
+    import webdataset as wds
+    from accelerate.data_loader import IterableDatasetShard
+
+    class OwnOrder(wds.ResampledShards):
+        def __iter__(self):
+            return iter(self.urls)
+
+    urls = "shard-{0..7}.tar"
+    drawn = wds.WebDataset(urls, resampled=True, shardshuffle=False).shuffle(100)
+    ordered = wds.WebDataset(urls, shardshuffle=8).shuffle(100)
+    seeded = wds.DataPipeline(wds.ResampledShards(urls, deterministic=True))
+
+    for stream in (drawn, wds.WebLoader(drawn).unbatched(), wds.RandomMix([drawn, drawn]), IterableDatasetShard(drawn)):
+        assert not has_position(DataLoader(stream))
+        assert not has_declared_end(DataLoader(stream))
+    for stream in (ordered, seeded, wds.RandomMix([drawn, ordered]), wds.DataPipeline(OwnOrder(urls)), Endless(drawn)):
+        assert has_position(DataLoader(stream))
+
+    assert has_declared_end(DataLoader(drawn.with_epoch(100)))
+    drawn.zrun_has_position = True
+    assert has_position(DataLoader(drawn))
 
 
 def test_a_stream_with_a_state_keeps_its_position(said):

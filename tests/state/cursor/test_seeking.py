@@ -208,11 +208,7 @@ def test_a_long_epoch_keeps_the_seek_unless_the_job_is_strict(strict, said, monk
 def test_a_rank_gives_up_its_seek_if_that_of_another_has_failed(options, said):
     make = partial(loader_of, Augmented, **options)
     other = SeekOutcome(Quality.FAILED, "another rank's reason")
-
-    def gather(own):
-        return [own, other if isinstance(own, SeekOutcome) else own]
-
-    assert interrupted(make, [(0, 30)], gather=gather) == undisturbed(make)
+    assert interrupted(make, [(0, 30)], gather=lambda own: [own, other]) == undisturbed(make)
     assert said.log == ["reading the data again from the start of the epoch: another rank's reason"]
 
 

@@ -19,11 +19,12 @@ from zrun.restart.resume.chooser import FEW_STEPS
 from zrun.restart.script_saves.options.trial import OPTION_GIVEN_UP, STATE_GAVE_WAY
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.state.loaders.resampling import SKIP_ADVICE
 
 WORTH_REPEATING_S: Final = 600.0
 """A script's own resume is rarely exact, so an exact one is worth repeating this much training."""
 _TOLERATED: Final = {
-    Part.SAMPLES: (Risk.BATCH_DIFFERS, "This epoch may repeat some samples and omit others."),
+    Part.SAMPLES: (Risk.BATCH_DIFFERS, f"This epoch may repeat some samples and omit others. {SKIP_ADVICE}"),
     Part.GENERATORS: (Risk.GENERATORS_DIFFER, "The training is still valid unless they choose its data."),
 }
 """The parts of a step that may differ after a resume, each with its risk and a hint for the user.

@@ -12,7 +12,7 @@ from typing import Any, Final
 from torch.utils.data import DataLoader
 
 from zrun.state.components import rng
-from zrun.state.data.loader_parts import length_of
+from zrun.state.loaders import resampling
 from zrun.state.loaders.epoch_order import RewoundOrder
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
@@ -43,6 +43,13 @@ class PassReader(EpochReader):
     def __init__(self, guard: Guard, loader: Any) -> None:
         super().__init__(guard, loader, _NoOtherLoaders())
         self.difference = ""
+        self._is_resampled = False
+        with guard:
+            # The loop may last for whole passes, so an epoch that has an end must keep its number of batches.
+            self._is_resampled = not (resampling.has_position(loader) or resampling.has_declared_end(loader))
+
+    def _skips_reading(self) -> bool:
+        return self._is_resampled
 
     def _report_too_many_generators(self) -> None:
         """Report nothing: a captured loop saves the datasets' generators with its variables, however many they are."""
@@ -50,8 +57,8 @@ class PassReader(EpochReader):
     def _report_difference(self) -> None:
         self.difference = "gives other batches than before"
 
-    def _report_other_order(self) -> None:
-        self.difference = "gives other batches than before, so it continues near its start"
+    def _report_unread(self) -> None:
+        self.difference = "declares that it has no position, and was not read again"
 
 
 def replay_pass(reader: PassReader, loader: Any, state: Mapping[str, Any]) -> tuple[Any, deque[Any]]:
@@ -67,9 +74,7 @@ def replay_pass(reader: PassReader, loader: Any, state: Mapping[str, Any]) -> tu
         # must be created before that, while the generators are still those of the pass's start.
         replay.iterator = _begin_again(loader)
 
-    # If a stream's order has changed, the reader may give up and continue from where it is, which makes the epoch
-    # longer. That is not allowed if the loader has promised a length.
-    reader.replay(replay, by_index=True, may_give_up=length_of(loader) is None)
+    reader.replay(replay, by_index=True)
     # If the reader has had no batch to read again, there is no iterator yet.
     iterator = _begin_again(loader) if replay.iterator is None else replay.iterator
     return iterator, replay.recent

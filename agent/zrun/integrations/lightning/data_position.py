@@ -4,21 +4,25 @@
 
 from collections.abc import Callable, Collection
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
 from zrun.integrations.lightning.replay import FetcherReplay, ReplayTarget
 from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
+from zrun.state.data.loader_parts import length_of
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.state.loaders.cursor import Cursor
-from zrun.state.loaders.loader_workers import OtherLoaders
+from zrun.state.loaders.loader_workers import OtherLoaders, base_of
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.loaders.worker_pools import get_follower
 from zrun.state.resume import checkpoint_positions
 from zrun.state.resume.managed_state import ManagedTraining
 from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import current_rank
+
+_DEFAULT_EPOCHS: Final = 1000
+"""Lightning sets this limit if the script sets none."""
 
 
 class DataPosition:
@@ -47,6 +51,8 @@ class DataPosition:
 
         A sampler may shuffle only then, and in epoch 0 hooks run between `__iter__` and that read.
         """
+        self._stream_numbers: list[dict[str, int]] = []
+        """The integer attributes with which the script has created each loader's stream."""
         self._replaying = False
         self._saved: dict[str, Any] = {}
         """The loaded `state_dict`, until `replay` has returned to it."""
@@ -92,8 +98,18 @@ class DataPosition:
         cursor.end_pass()
         # Lightning may have created new loaders for this epoch, which need a new cursor.
         if list(map(id, cursor.loaders)) != list(map(id, loaders)):
-            cursor = Cursor(loaders, self._guard.wrap(self._managed.gather))
+            cursor = Cursor(loaders, self._guard.wrap(self._managed.gather), ends_training=self._ends_with_stream())
+            self._stream_numbers = list(map(_numbers_of, loaders))
         return EpochReader(self._guard, source, self._other_loaders, cursor)
+
+    def _ends_with_stream(self) -> bool:
+        """Return whether the training lasts for a number of whole passes over the stream."""
+        trainer = self._trainer
+        # Lightning has not yet computed the epoch's length. It writes "no limit" as -1, or as the fraction 1.0.
+        has_length = all(length_of(loader) is not None for loader in self.loaders)
+        has_step_limit = trainer.max_steps != -1 or isinstance(trainer.limit_train_batches, int) or has_length
+        has_epoch_limit = trainer.max_epochs not in (-1, _DEFAULT_EPOCHS)
+        return has_epoch_limit and not has_step_limit
 
     def end_pass(self) -> None:
         """Let the streams begin their next pass as if no seek had been made."""
@@ -140,17 +156,15 @@ class DataPosition:
         }
 
     def keep_for_checkpoint(self) -> None:
-        """Keep the position for the checkpoint that Lightning is about to write, if only zrun can seek to it."""
+        """Keep the position for the checkpoint that Lightning is about to write, if only zrun can return to it."""
         trainer = self._trainer
         # There is no position to keep without a stream to seek in, before the training, or at the end of an epoch.
         if not self._reader.cursor.is_used or self._fetcher is None or self._fetcher.done:
             return
-        position = self.state_dict()
-        # A stream's "mark" is the saved state from which the cursor can seek.
-        can_seek = all(stream.get("mark") for stream in position["reader"]["streams"])
         # Lightning's checkpoint already has the position of a loader with a `state_dict` of its own.
-        if can_seek and not any(map(has_state_dict, self.loaders)):
-            checkpoint_positions.save(self._managed, trainer.global_step, position | {"place": self._epoch_and_batch()})
+        if not any(map(has_state_dict, self.loaders)):
+            position = self.state_dict() | {"place": self._epoch_and_batch(), "numbers": self._stream_numbers}
+            checkpoint_positions.save(self._managed, trainer.global_step, position)
 
     def _epoch_and_batch(self) -> list[int]:
         """Return the epoch, and the number of its batches that are trained, which Lightning calls `processed`."""
@@ -232,9 +246,22 @@ class DataPosition:
             return  # none was kept for the epoch and batch at which Lightning has resumed
         if trainer.datamodule is not None and trainer.datamodule.state_dict():  # the script may seek by itself
             return
+        if self._has_script_moved_stream(position):
+            return
         self._saved = position
         with preserve_states():  # the replay must leave the global random generators as they are
             self.replay(seeded=seeded)
+
+    def _has_script_moved_stream(self, position: dict[str, Any]) -> bool:
+        """Return whether a stream without a state was created with other numbers now, on any rank. Collective.
+
+        A script may derive an offset or a seed from the loaded step. Reading on top of that would omit samples.
+        """
+        can_seek = all(stream.get("mark") for stream in position["reader"]["streams"])
+        has_moved = not can_seek and position.get("numbers") != self._stream_numbers
+        with self._guard:
+            return any(self._managed.gather(has_moved))
+        return has_moved
 
     def restart_at(self, batches: int) -> None:
         """Begin the pass of a plain DataLoader again at that batch, after a resume from Lightning's checkpoint.
@@ -251,3 +278,8 @@ class DataPosition:
             iter(self._fetcher)
         self._fetcher.fetched = batches
         self._reader.batches = batches
+
+
+def _numbers_of(loader: Any) -> dict[str, int]:
+    stream = getattr(base_of(loader), "dataset", loader)
+    return {name: value for name, value in getattr(stream, "__dict__", {}).items() if type(value) is int}

@@ -25,8 +25,6 @@ from zrun.watch.rank.context import current_rank
 
 _ALWAYS_REREAD: Final = 3
 """EpochReader reads this many batches before the saved position again, so it can skip only if more were trained."""
-_DEFAULT_EPOCHS: Final = 1000
-"""Lightning sets this limit if the script sets none."""
 
 
 @dataclass
@@ -103,10 +101,7 @@ class FetcherReplay:
         if self._can_skip_by_index() and batches > _ALWAYS_REREAD:
             self._reader.replay(self._lazy_batches(), by_index=True)
         else:
-            # If a stream has another order now, rereading cannot find the saved batch. The reader may then give up:
-            # it stops at, say, batch 10 of 100, and counts that as batch 100. The stream thus lasts 90 batches longer,
-            # which is acceptable only if its end does not decide when the training ends.
-            self._reader.replay(self._batches(), by_index=False, may_give_up=not self._ends_with_stream())
+            self._reader.replay(self._batches(), by_index=False)
 
     def _can_skip_by_index(self) -> bool:
         """Return whether there is one plain loader of a map-style dataset, whose sampler can skip without reading."""
@@ -117,14 +112,6 @@ class FetcherReplay:
             return True
         # A subclass must iterate as DataLoader does, and the reader must have its workers' states at the target.
         return type(loader).__iter__ is DataLoader.__iter__ and self._reader.knows_workers
-
-    def _ends_with_stream(self) -> bool:
-        """Return whether the training lasts for a number of whole passes over the stream."""
-        trainer = self._trainer
-        # Lightning writes "no limit" as -1, and the length of an epoch over an unlimited stream as infinity.
-        has_step_limit = trainer.max_steps != -1 or trainer.fit_loop.max_batches != float("inf")
-        has_epoch_limit = trainer.max_epochs not in (-1, _DEFAULT_EPOCHS)
-        return has_epoch_limit and not has_step_limit
 
     def _batches(self) -> Iterator[Any]:
         """Start the epoch now, and return its batches without their indices."""

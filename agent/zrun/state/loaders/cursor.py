@@ -19,8 +19,7 @@ from zrun.core.hooks.patches import acquire
 from zrun.core.strings.formatting import format_duration
 from zrun.restart.verify.results import Risk
 from zrun.state.data.sampler_state import has_state_dict
-from zrun.state.loaders import dispatch, loader_seek
-from zrun.state.loaders.first_batches import COMPARED_BATCHES, FirstBatches
+from zrun.state.loaders import dispatch, loader_seek, resampling
 from zrun.state.loaders.loader_cursor import LoaderCursor
 from zrun.state.loaders.loader_seek import Reading
 from zrun.state.loaders.loader_workers import base_of
@@ -44,9 +43,12 @@ class Cursor:
 
     Each loader has a LoaderCursor, which takes the marks at the `base_loader` inside the framework's wrappers. This
     class hands each of them its *pass*, one iteration over that loader, and combines the outcomes of their seeks.
+
+    `ends_training` says that the training lasts for whole passes. Each batch that a resume left unread would then add
+    a step, so even a stream without a position is read again.
     """
 
-    def __init__(self, loaders: Sequence[Any], gather: Gather | None = None) -> None:
+    def __init__(self, loaders: Sequence[Any], gather: Gather | None = None, *, ends_training: bool = False) -> None:
         self.loaders = list(loaders)
         self.outcome = SeekOutcome(Quality.FAILED)
         """The worst outcome of the last seek on any rank.
@@ -61,8 +63,8 @@ class Cursor:
         """The cursors whose loader the framework has yet to iterate in this epoch."""
         self._saved: list[dict[str, Any]] = []
         """Each cursor's loaded state, until the seek uses it."""
-        self._has_other_order = False
-        """The stream has been seen not to repeat, so the next resume will not read it again either."""
+        self._has_position = True
+        """False if all of this rank's streams declare that they have none, so that a resume leaves them unread."""
 
         pairs = [(loader, _base_or_self(loader)) for loader in loaders]
         # A loader that is not over a stream qualifies only if it restores itself, as a bare StatefulDataLoader does.
@@ -72,12 +74,18 @@ class Cursor:
         if self._patches is not None:
             with self._guard:
                 self._cursors = [LoaderCursor(loader, base, self._patches) for loader, base in pairs]
+                self._has_position = ends_training or any(map(resampling.has_position, loaders))
         self.is_used = bool(self._cursors)
 
     @property
     def has_reported_risk(self) -> bool:
         """Whether the last seek was kept although it failed its check."""
         return self.outcome.quality == Quality.DOUBTFUL and keeps_seek(self.outcome, strict=self._rank.settings.strict)
+
+    @property
+    def skips_reading(self) -> bool:
+        """Whether the last seek has found that no rank's stream has a position to read up to."""
+        return not self.outcome.has_position
 
     # Passes
 
@@ -129,7 +137,7 @@ class Cursor:
 
     def report_cost(self) -> None:
         """Report how long a resume would need to read the data again, for the job's status. Call after each read."""
-        if self._cursors and self._rank.rank == 0 and not self._has_other_order:
+        if self._cursors and self._rank.rank == 0 and self._has_position:
             seconds = sum(cursor.resume_cost_s() for cursor in self._cursors)
             training_of(self._rank).protection_reporter.note_reread(seconds)
 
@@ -195,7 +203,7 @@ class Cursor:
 
     def _agree_on_outcome(self, outcomes: list[SeekOutcome]) -> None:
         """Set `outcome` to the worst of all loaders on all ranks. No seek at all, or a failed gather, is FAILED."""
-        self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED, is_followed=self.is_used)])
+        self.outcome = combine(outcomes or [SeekOutcome(Quality.FAILED)])._replace(has_position=self._has_position)
         if self._gather is not None:
             rank_outcomes = self._gather(self.outcome) or [SeekOutcome(Quality.FAILED)]
             self.outcome = combine([SeekOutcome(*values) for values in rank_outcomes])
@@ -229,36 +237,8 @@ class Cursor:
             )
         elif is_kept and rank.rank == 0:
             rank.say_in_log(f"a seek has skipped {unread:,} batches of the data")
-        elif reason and rank.rank == 0:
+        elif reason and rank.rank == 0 and not self.skips_reading:
             rank.say_in_log(f"reading the data again from the start of the epoch: {reason}")
-
-    def ends_reread(self, first_batches: FirstBatches, position: int, target: int) -> bool:
-        """Return whether to give up reading the epoch again. Call after each read on the way to `target`.
-
-        It is decided once, after COMPARED_BATCHES reads. If those show that the stream has another order than in the
-        earlier attempt, reading on would not lead to the saved position.
-
-        With `gather`, this is collective: all ranks give up if one does, so that their streams still end together.
-        """
-        if position != COMPARED_BATCHES:
-            return False
-        if position >= target:  # nothing is left to read
-            return False
-        if self._rank.settings.strict:  # a strict job never takes this shortcut
-            return False
-        # Unless the cursor follows the loaders of every rank, some rank skips by index and would miss the gather below.
-        if not self.outcome.is_followed:
-            return False
-        # A seek that has not failed was doubtful, and was rejected because reading again is quick. Finishing that read
-        # leaves a position to which later resumes can seek.
-        if self.outcome.quality != Quality.FAILED:
-            return False
-
-        has_other_order = first_batches.have_other_order()
-        if self._gather is not None:
-            has_other_order = any(self._gather(has_other_order) or ())
-        self._has_other_order = has_other_order
-        return has_other_order
 
     def load_unchecked(self, states: Sequence[Any], position: int) -> None:
         """Have the next pass continue from the loaders' own states, as a release up to 0.5.0 has saved them."""

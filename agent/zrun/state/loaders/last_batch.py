@@ -6,6 +6,7 @@ its digest differs, the data depends on something that zrun has not restored.
 
 from typing import Any, Final
 
+from zrun.state.loaders import resampling
 from zrun.watch.objects import digests
 from zrun.watch.rank.context import current_rank
 
@@ -35,9 +36,11 @@ def differs(values: BatchValues | None, saved_digest: int | None) -> bool:
     return saved_digest not in {None, digest_of(values)}
 
 
-def report_difference(*, has_workers: bool) -> None:
+def report_difference(*, has_workers: bool, is_stream: bool) -> None:
     hint = "Make the order of the samples depend only on a seed and on the epoch."
-    if has_workers:
+    if is_stream:
+        hint = resampling.DIFFERS_HINT
+    elif has_workers:
         hint = (
             "zrun restores only the random generators that it finds in loader workers. If just the augmentation "
             "depends on something else in them, such as a counter, no sample is repeated or lost."

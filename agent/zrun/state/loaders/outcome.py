@@ -35,8 +35,8 @@ class SeekOutcome(NamedTuple):
     reason: str = ""
     read_s: float = 0.0
     """How long it would take to read the epoch again instead."""
-    is_followed: bool = True
-    """Whether zrun follows a stream on this rank. If not, the rank skips batches by index, without reading them."""
+    has_position: bool = True
+    """False if the stream need not be read again, as resampling.py explains."""
 
 
 def combine(outcomes: Sequence[SeekOutcome]) -> SeekOutcome:
@@ -44,7 +44,7 @@ def combine(outcomes: Sequence[SeekOutcome]) -> SeekOutcome:
     worst = max(outcomes, key=lambda outcome: (outcome.quality, bool(outcome.reason)))
     return worst._replace(
         read_s=max(outcome.read_s for outcome in outcomes),
-        is_followed=all(outcome.is_followed for outcome in outcomes),
+        has_position=any(outcome.has_position for outcome in outcomes),
     )
 
 

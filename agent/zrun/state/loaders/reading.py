@@ -19,12 +19,11 @@ from types import SimpleNamespace
 from typing import Any, Final, cast
 
 from zrun.restart.verify.results import Agreed
-from zrun.state.loaders import last_batch
+from zrun.state.loaders import last_batch, resampling
 from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.epoch_datasets import EpochDatasets
 from zrun.state.loaders.epoch_order import EpochOrder
-from zrun.state.loaders.first_batches import OTHER_ORDER, FirstBatches
 from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, legacy_worker_state
 from zrun.state.loaders.outcome import Quality
 from zrun.state.loaders.own_generators import (
@@ -86,8 +85,7 @@ class EpochReader:
         self.cursor = cursor or Cursor([])
         self.datasets = EpochDatasets(loaders if cursor else [], _RECORDED_READS)
         """Saves the attributes that the datasets change while they are read."""
-        self._first_batches = FirstBatches(_members(loader))
-        """The digests of a stream's first batches, by which a resume notices that it has another order now."""
+        self._reads_stream = any(map(is_stream, [*loaders, *_members(loader)]))
 
         direct_places = find_places(loader)
         nested_places = find_nested_places(loaders, direct_places)
@@ -146,7 +144,6 @@ class EpochReader:
                     attributes = self.datasets.before_read()
 
         batch = fetch()
-        self._first_batches.add(self.batches, batch)
         self.batches += 1
 
         if record is not None:
@@ -175,7 +172,6 @@ class EpochReader:
     def end_epoch(self) -> None:
         self.cursor.end_pass()
         self.datasets.end_epoch()
-        self._first_batches.clear()
         self.batches = 0
         self._start = None
         self._last_batch = None
@@ -195,7 +191,6 @@ class EpochReader:
             "order": self._order.state_dict(),
             "recent": [record.saved() for record in self._recent],
             "digest": last_batch.digest_of(self._last_batch),
-            "first_batches": self._first_batches.state_dict(),
             "workers": [workers.state_dict(_skipped_by_resume(self.batches)) for workers in self._workers],
             "others": self._others.state_dict([workers.loader for workers in self._workers]),
             "own_of_others": {name: states for name, states in other_generators.items() if states},
@@ -282,20 +277,22 @@ class EpochReader:
             workers.begin_epoch()
         self._return_to_start(saved)
 
-    def replay(self, iterator: Iterator[Any], *, by_index: bool, may_give_up: bool = True) -> None:
+    def replay(self, iterator: Iterator[Any], *, by_index: bool) -> None:
         """After a resume, advance a new iterator to the saved position. Errors of the loader are the script's.
 
         With `by_index`, each batch is one index of the underlying DataLoader, so that it can be skipped unread.
-        With `may_give_up`, the reading stops early if a stream has another order now. The stream then counts as being
-        at the saved position, so its epoch gets longer.
         """
         saved = self._restored
         self._restored = None
         if saved is None:
             return
-        self._first_batches.load_state_dict(saved.get("first_batches"))
-        skips = by_index and self._may_skip_to(saved["batches"])
-        has_given_up = self._read_up_to(iterator, saved, by_index=skips, may_give_up=may_give_up)
+        # A stream without a position counts as being just before the saved batch, as after a seek.
+        unread = _skipped_by_resume(saved["batches"])
+        is_left_unread = self.batches < unread and self._skips_reading()
+        if is_left_unread:
+            self.batches = unread
+        skips_by_index = by_index and self._may_skip_to(saved["batches"])
+        self._read_up_to(iterator, saved, by_index=skips_by_index)
 
         # The loader is at the saved batch, so its parts get the state that they had at the save.
         self._end_plans()
@@ -306,7 +303,10 @@ class EpochReader:
             for workers in self._workers:
                 workers.check_order()
 
-        self._check_replay(saved, has_given_up=has_given_up)
+        self._check_replay(saved, is_left_unread=is_left_unread)
+
+    def _skips_reading(self) -> bool:
+        return self.cursor.skips_reading
 
     def _may_skip_to(self, target: int) -> bool:
         """Whether the batches before `target` may be left unread."""
@@ -315,10 +315,7 @@ class EpochReader:
         # A loader that has a cursor is moved by `seek` instead.
         return not (rereads or self.cursor.is_used)
 
-    def _read_up_to(
-        self, iterator: Iterator[Any], saved: Mapping[str, Any], *, by_index: bool, may_give_up: bool
-    ) -> bool:
-        """Read up to the saved position. Return True if that was given up, because the stream has another order now."""
+    def _read_up_to(self, iterator: Iterator[Any], saved: Mapping[str, Any], *, by_index: bool) -> None:
         target = saved["batches"]
         recent = [GeneratorRecord(self._places, record) for record in saved["recent"]]
         unread = _skipped_by_resume(target)
@@ -341,12 +338,6 @@ class EpochReader:
                     break
             may_skip = False  # only the first read of a pass can skip
             progress.advance(self.batches)
-
-            # The cursor compares the epoch's first batches with those of the earlier attempt.
-            if may_give_up and self.cursor.ends_reread(self._first_batches, self.batches, target):
-                self.batches = target
-                return True
-        return False
 
     def _skip_and_read(self, iterator: Iterator[Any], unread: int) -> None:
         """Make the first read of a pass, which leaves out `unread` batches if the loader can skip by index."""
@@ -371,15 +362,15 @@ class EpochReader:
 
     # Checking the resume. A subclass may override the reports.
 
-    def _check_replay(self, saved: SavedEpoch, *, has_given_up: bool) -> None:
+    def _check_replay(self, saved: SavedEpoch, *, is_left_unread: bool) -> None:
         """Report whether the replay has arrived at the batch that was last trained on."""
         # After an error, such as a peer's death in the seek, the reads have left no record to compare.
         if self._guard.disabled:
             return
 
         differs = self.batches != saved["batches"] or last_batch.differs(self._last_batch, saved["digest"])
-        if has_given_up:
-            self._report_other_order()
+        if is_left_unread:
+            self._report_unread()
         elif differs and not self.cursor.has_reported_risk:  # after a doubtful seek, the cursor has warned already
             self._report_difference()
         elif self.cursor.outcome.quality == Quality.EXACT and saved["digest"] is not None:
@@ -389,18 +380,18 @@ class EpochReader:
     def _report_too_many_generators(self) -> None:
         report_too_many_generators()
 
-    def _report_other_order(self) -> None:
-        OTHER_ORDER.report(current_rank())
+    def _report_unread(self) -> None:
+        resampling.NOT_READ_AGAIN.report(current_rank())
 
     def _report_difference(self) -> None:
-        last_batch.report_difference(has_workers=self._has_workers)
+        last_batch.report_difference(has_workers=self._has_workers, is_stream=self._reads_stream)
 
     # Resuming at another position, or on other ranks
 
     def move_to(self, batches: int) -> None:
         """Return to another batch of the restored epoch, because the global batch has changed."""
         if self._restored is not None:
-            self._restored.update({"batches": batches, "recent": [], "digest": None, "first_batches": None})
+            self._restored.update({"batches": batches, "recent": [], "digest": None})
 
     def share_order(self) -> None:
         """Use the saved samplers and streams even if the world size has changed, which normally discards them.
@@ -424,7 +415,7 @@ class EpochReader:
     def read_and_discard(self, iterator: Iterator[Any], batches: int) -> None:
         """Read the first `batches` of an epoch of which nothing is saved, in the place of the framework's skipping."""
         self.batches = 0
-        self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False, may_give_up=False)
+        self._read_up_to(iterator, {"batches": batches, "recent": []}, by_index=False)
 
 
 def _members(loader: Any) -> list[Any]:

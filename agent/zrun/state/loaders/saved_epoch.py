@@ -28,8 +28,6 @@ class SavedEpoch(_Required, total=False):
     """The samplers' attributes. Its "layout" is a list that begins with the world size."""
     datasets: dict[str, Any]
     """The datasets' attributes, with such a "layout" too."""
-    first_batches: dict[str, Any] | None
-    """The digests of a stream's first batches, by which a resume notices another order."""
     streams: list[dict[str, Any]]
     """The streams' states, from which a resume continues without reading all earlier batches."""
     workers: list[dict[str, Any]]

@@ -25,9 +25,8 @@ from zrun.state.data import loader_parts, passes
 from zrun.state.data.passes import EpochPlan, IndexedPass
 from zrun.state.data.seeding import GlobalSeeds
 from zrun.state.data.shares import Share
-from zrun.state.loaders import dispatch
+from zrun.state.loaders import dispatch, resampling
 from zrun.state.loaders.cursor import Cursor
-from zrun.state.loaders.first_batches import OTHER_ORDER
 from zrun.state.resize import dealing
 from zrun.state.resize.resizer import Resizer
 from zrun.state.session.epoch_seeding import EpochSeeding
@@ -118,7 +117,8 @@ class DataLoaderFeeder(Feeder):
         self._ranks = Consensus(rank, world_size)
         # With Accelerate's dispatcher, rank 0 reads for all. Only then do ranks depend on each other's seek.
         gather = self._ranks.gather if dispatch.is_dispatcher(self._data.loader) else None
-        self._streams = Cursor([] if self._data.can_skip_by_index else [self._data.loader], gather)
+        stream_loaders = [] if self._data.can_skip_by_index else [self._data.loader]
+        self._streams = Cursor(stream_loaders, gather, ends_training=epoch_loop)
         """Saves the state of a stream, and seeks with it. It is unrelated to `cursor()`, which has only counters."""
         # A saved batch index is valid only while this layout stays the same.
         self._layout = [world_size, replica.size, self.length]
@@ -392,10 +392,9 @@ class DataLoaderFeeder(Feeder):
                 indices = getattr(self._pass, "current", None)  # a stream has no indices
                 self._record_samples(step, indices)
 
-        if isinstance(self._pass, StreamPass) and self._pass.has_given_up:
-            # The resumed stream has another order than before, so the pass has not read up to the saved batch.
+        if isinstance(self._pass, StreamPass) and self._pass.is_left_unread:
             self._expected_batch = None
-            OTHER_ORDER.report(self._context)
+            resampling.NOT_READ_AGAIN.report(self._context)
         elif self._expected_batch is not None and self._expected_batch.position <= self.batch_index:
             # The pass has reached the saved batch's position, and `_on_position` has not found that batch there.
             self._expected_batch = None
@@ -425,7 +424,8 @@ class DataLoaderFeeder(Feeder):
 
     def _describe_changed_data(self) -> FoundRisk:
         if self._data.is_iterable:
-            return stream_differs(self.dataset, f"in epoch {self.epoch}")
+            found = stream_differs(self.dataset, f"in epoch {self.epoch}")
+            return found._replace(hint=f"{found.hint}. {resampling.SKIP_ADVICE}")
         message = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
         return FoundRisk(Risk.BATCH_DIFFERS, message, "seed every shuffle by the epoch")
 
@@ -481,9 +481,7 @@ class DataLoaderFeeder(Feeder):
         if not resumed:
             stream.begin()
             return stream
-        # If the stream's order has changed, the pass may give up reading up to the saved batch. That is not allowed in
-        # a loop over epochs, where each batch left unread would add a step to the training.
-        stream.resume(saved, self._shuffle.return_to_origin, may_give_up=not self._epochs_end_together)
+        stream.resume(saved, self._shuffle.return_to_origin)
         if self._streams.has_reported_risk:  # a second report, of a different batch, would add nothing
             self._expected_batch = None
         return stream

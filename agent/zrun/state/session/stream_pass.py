@@ -15,7 +15,6 @@ from typing import Any
 from zrun.state.data.passes import END, EpochPlan
 from zrun.state.data.seeding import PrivateRng
 from zrun.state.loaders.cursor import Cursor
-from zrun.state.loaders.first_batches import FirstBatches
 from zrun.state.loaders.progress import RereadProgress
 from zrun.watch.objects.digests import sampled_digest
 
@@ -28,12 +27,9 @@ class StreamPass:
 
     A resume with `plan.start` = 100 takes one of three courses:
 
-        the seek succeeds                       one batch, number 99, is read and dropped
-        it fails                                batches 0 to 99 are read and dropped
-        it fails, and the order has changed     dropping may end early, and the next batch then counts as number 100
-
-    In the last case the pass *gives up*. A stream that shuffles without a seed, for example, now yields other batches
-    than the trained ones, so dropping 100 of them would only cost time.
+        the seek succeeds             one batch, number 99, is read and dropped
+        it fails                      batches 0 to 99 are read and dropped
+        the stream has no position    its first batch counts as number 100
 
     The reads draw from generators of their own. With `seeds_reads`, those are seeded by each position.
     """
@@ -41,12 +37,9 @@ class StreamPass:
     def __init__(self, loader: Any, plan: EpochPlan, cursor: Cursor, *, seeds_reads: bool) -> None:
         self.end: int | None = None
         """The number of batches in the epoch, once its end has been read."""
-        self.has_given_up = False
-        """The stream has another order than before, so it was not read up to the plan's start."""
+        self.is_left_unread = False
+        """The stream has no position, so it was not read up to the plan's start."""
 
-        self._may_give_up = False
-        self._first_batches = FirstBatches([loader])
-        """Tells from the epoch's first batches whether a resumed stream has the same order as before."""
         self._loader = loader
         self._plan = plan
         self._cursor = cursor
@@ -67,13 +60,10 @@ class StreamPass:
         self._cursor.begin_pass()
         self._iterate()
 
-    def resume(
-        self, saved: Mapping[str, Any], return_to_origin: Callable[[], None], *, may_give_up: bool = True
-    ) -> None:
+    def resume(self, saved: Mapping[str, Any], return_to_origin: Callable[[], None]) -> None:
         """Start the pass from its `saved` state.
 
-        `return_to_origin` resets the loader to the start of the epoch, after a failed seek. With `may_give_up`, a
-        stream that has another order now is not read up to the plan's start, and counts as being there.
+        `return_to_origin` resets the loader to the start of the epoch, after a failed seek.
         """
 
         def reset() -> None:
@@ -81,8 +71,6 @@ class StreamPass:
             self._generators = PrivateRng(self._plan.order_seeds)
 
         start = self._plan.start
-        self._may_give_up = may_give_up
-        self._first_batches.load_state_dict(saved.get("first_batches"))
         self._cursor.load_state_dict(saved.get("streams"))
 
         # Releases up to 0.5.0 saved the loader's own state.
@@ -91,6 +79,9 @@ class StreamPass:
             self._loader_position = start
         elif self._cursor.seek(_seek_position(start), reset, self._reading):
             self._loader_position = _seek_position(start)
+        elif self._cursor.skips_reading:
+            self._loader_position = start
+            self.is_left_unread = True
         self._progress = RereadProgress(start, self._cursor.outcome.reason)
         self._iterate()
 
@@ -120,7 +111,6 @@ class StreamPass:
         return {
             "next": self._fetched_ahead and [self._fetched_ahead[0], sampled_digest(self._fetched_ahead[1])],
             "streams": self._cursor.state_dict(_seek_position(self._script_position), self._script_position),
-            "first_batches": self._first_batches.state_dict(),
         }
 
     def close(self) -> None:
@@ -147,20 +137,12 @@ class StreamPass:
                 self.end = position if self.end is None else self.end
                 return position, END
 
-            self._first_batches.add(position, batch)
             # The plan is told of every batch that the loader yields, including those that are dropped below.
             self._plan.on_pass(position, batch)
             if position < self._plan.start:
                 self._progress.advance(position + 1)
-                self._give_up_if_reordered()
             elif position not in self._plan.quarantined:
                 return position, batch
-
-    def _give_up_if_reordered(self) -> None:
-        """Stop dropping batches if the stream's order has changed. Its next batch then counts as the plan's start."""
-        if self._may_give_up and self._cursor.ends_reread(self._first_batches, self._loader_position, self._plan.start):
-            self.has_given_up = True
-            self._loader_position = self._plan.start
 
 
 def _seek_position(batches: int) -> int:
