@@ -43,3 +43,12 @@ def test_other_hangs_are_retried(hang):
 
 def test_restarts_that_the_user_has_asked_for_are_made():
     assert job_after(MISMATCH, restart=Restart(policy="on-failure")).attempt == 2
+
+
+@pytest.mark.parametrize(
+    ("steps", "policy", "has_ended"), [([30], "auto", True), ([10, 30], "auto", False), ([30], "on-failure", False)]
+)
+def test_a_disagreement_right_after_the_first_save_is_not_retried(steps, policy, has_ended):
+    saves = [ScriptSaved(1, ScriptSave(step, f"/out/step-{step}.pt")) for step in steps]
+    job = job_after(*saves, MISMATCH, restart=Restart(policy=policy))
+    assert (job.has_ended, "right after the script's first save" in job.reason) == (has_ended, has_ended)

@@ -578,6 +578,7 @@ class Job:
     checkpoints: list[CheckpointRecord] = field(default_factory=list)
     script_save: ScriptSaved | None = None
     script_saved_at: float = 0.0
+    script_save_count: int = 0
     script_origin: str = ""
     """The checkpoint from before the job with which the script began, if any."""
     best_saved_step: int = 0

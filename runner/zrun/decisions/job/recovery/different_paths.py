@@ -3,6 +3,8 @@
 Ranks take *different paths* if they run different code and so call different collectives, as with an all-reduce under
 `if rank == 0`. A retry from step 1 would repeat all the work, most likely to reach the same disagreement. A retry that
 may resume is cheap, and is still made. Before V8, both were made.
+
+The job also ends if the ranks part right after the script's first save, since each save would then cost a restart.
 """
 
 from typing import Final
@@ -23,6 +25,8 @@ def reason_not_to_start_over(job: Job, incident: Incident) -> str:
         return ""
     if _is_proved_disagreement(incident) and _would_start_over(job):
         return "not retried: a restart would train from step 1, and the ranks would probably disagree again"
+    if job.policy >= Policy.V9 and _is_proved_disagreement(incident) and _has_ended_at_first_save(job):
+        return "not retried: the ranks disagreed right after the script's first save, and probably would after each"
     return ""
 
 
@@ -44,3 +48,12 @@ def _would_start_over(job: Job) -> bool:
         return False
     # A script that has resumed before may save where zrun cannot see it.
     return not (point.origin or attempt.resumed_step)
+
+
+def _has_ended_at_first_save(job: Job) -> bool:
+    attempt = job.latest_attempt
+    if attempt is None or job.script_save is None or job.script_save_count != 1:
+        return False
+    if attempt.resumed_step or attempt.protection is None or attempt.protection.saver:
+        return False
+    return job.script_save.attempt == attempt.number and job.script_save.save.step >= attempt.highest_completed_step

@@ -56,6 +56,7 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     job = context.job
     job.script_save = event
     job.script_saved_at = context.now
+    job.script_save_count += 1
     # The origin is a checkpoint from before this job, with which the script began.
     job.script_origin = event.save.origin or job.script_origin
     if event.save.step > job.best_saved_step and not event.save.is_export:  # an export lacks the optimizer's state
