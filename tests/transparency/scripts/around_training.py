@@ -21,8 +21,5 @@ elif task == "evaluate":
     trainer.remove_callback(PrinterCallback)
     print(trainer.predict([{"x": x} for x in DATA]).predictions.mean())
 else:
-    print("looking for another model")
-    try:
-        torch.load("model-3.pt")
-    except FileNotFoundError:
-        sys.exit(7)
+    print(f"there is no task {task}", file=sys.stderr)
+    sys.exit(7)
