@@ -116,6 +116,8 @@ def test_only_a_line_that_the_shell_awaits_is_a_job(folder, start):
     folder.write("driver.py", "import os\nos.system('python uses.py child')")
     lines = [
         "SLURM_NTASKS=1 python uses.py batch | cat",
+        'echo "$(python uses.py captured 2>&1)"',
+        "python uses.py logged 2>&1 | tail -1",
         "SLURM_STEP_NUM_TASKS=2 python uses.py task",
         "python driver.py",
         "python uses.py background & tail --pid $! -f /dev/null",
@@ -124,7 +126,14 @@ def test_only_a_line_that_the_shell_awaits_is_a_job(folder, start):
     line = ["bash", "-c", f"{start} zrun bash run.sh"]
     subprocess.run(line, cwd=folder.folder, env=folder.env, stdin=subprocess.DEVNULL, check=True)
     names = dict(line.split() for line in (folder.folder / "names").read_text().splitlines())
-    assert names == {"batch": "run-uses", "task": "run", "child": "run", "background": "run"}
+    assert names == {
+        "batch": "run-uses",
+        "logged": "run-uses",
+        "captured": "run",
+        "task": "run",
+        "child": "run",
+        "background": "run",
+    }
 
 
 def test_a_session_that_has_saved_in_the_commands_run_continues_there(folder):

@@ -45,8 +45,10 @@ def test_a_trainer_or_a_session_counts(source):
         "from requests import Session\nfrom zrun.client import submit",
         f"{TRAINER}import subprocess\nsubprocess.run(['accelerate',\n 'launch', script])",
         f"{TRAINER}import os\nos.system(f'A=1 torchrun {{script}}')",
+        f"{TRAINER}from subprocess import Popen",
+        f"{TRAINER}import os\nos.system('redis-server &')",
         f"{TRAINER}from torch.distributed import run",
     ],
 )
-def test_other_imports_and_programs_that_launch_do_not(source):
+def test_other_imports_and_programs_that_launch_or_detach_do_not(source):
     assert not may_train_itself([source])

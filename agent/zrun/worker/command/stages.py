@@ -14,7 +14,10 @@ as it is. It is started again only if it reaches Lightning's launcher, and gets 
 
 import os
 import signal
+import stat
 import sys
+from collections.abc import Iterator
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -130,9 +133,23 @@ def _has_moved_on(shell: int, child: int) -> bool:
 
 
 def _would_change_output(context: CommandContext) -> bool:
-    """Whether the command reads this program's output, as in `$(python score.py)`, and a job would add prefixes."""
+    """Whether the command reads this program's output, to which a job would add its own lines or prefixes."""
     has_prefixes = "rank-prefix" in context.options or bool(context.fields["secrets"])
-    return has_prefixes and _stream(os.getpid(), 1) != _stream(context.host_pid, 1)
+    if has_prefixes and _stream(os.getpid(), 1) != _stream(context.host_pid, 1):
+        return True
+
+    # In `score=$(python score.py 2>&1)`, a shell above the program reads its stderr.
+    stderr = _stream(os.getpid(), 2)
+    ancestors = procfs.ancestors(os.getpid())
+    callers = ancestors[: ancestors.index(context.host_pid)]
+    return stderr.startswith("pipe:") and any(stderr in _inputs(pid) for pid in callers)
+
+
+def _inputs(pid: int) -> Iterator[str]:
+    for link in procfs.list_or_empty(procfs.PROC / str(pid) / "fd"):
+        with suppress(OSError):
+            if not link.lstat().st_mode & stat.S_IWUSR:  # a link has the mode of its descriptor
+                yield str(link.readlink())
 
 
 def _stream(pid: int, descriptor: int) -> str:

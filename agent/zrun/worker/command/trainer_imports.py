@@ -17,14 +17,15 @@ _NEEDS_TRANSFORMERS: Final = re.compile(r"transformers(?![\w.-])(?!.*\bextra\b)"
 
 
 def may_train_itself(sources: Iterable[str]) -> bool:
-    """Whether one of these source texts imports Trainer or `Session`, and none calls a launcher.
+    """Whether one of these source texts imports Trainer or `Session`, and none starts processes that go on alone.
 
-    The launches of a program that does call one are jobs already, and must stay those of the whole command.
+    A program's launches are jobs already, and must stay those of the whole command. And a job's end would kill what
+    the program has left in the background, such as a server for the next line.
     """
     has_import = False
     for source in sources:
         names = used_names(source)
-        if _calls_launcher(source, names):
+        if _may_launch_or_detach(source, names):
             return False
         has_import = has_import or "zrun.worker.Session" in names or any(map(_is_trainer, names))
     return has_import
@@ -41,11 +42,11 @@ def _is_trainer(name: str) -> bool:
         return False  # a module of the user's, whose own imports are searched too
 
 
-def _calls_launcher(source: str, names: set[str]) -> bool:
-    if any(name.startswith(_LAUNCHER_MODULES) for name in names):
+def _may_launch_or_detach(source: str, names: set[str]) -> bool:
+    if "subprocess.Popen" in names or any(name.startswith(_LAUNCHER_MODULES) for name in names):
         return True
     if not any(name.startswith(_STARTS_PROCESSES) for name in names):
         return False
     # ["accelerate", "launch", script] becomes "accelerate launch". The word "script" stands for such variables.
     strings = _STRING.findall(_BETWEEN_STRINGS.sub(" ", source))
-    return any(starts_launcher([string, "script"]) for string in strings)
+    return any(starts_launcher([string, "script"]) or string.endswith(" &") for string in strings)
