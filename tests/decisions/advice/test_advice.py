@@ -261,6 +261,18 @@ def test_an_earlier_fault_is_named_only_if_it_differs_in_more_than_its_numbers()
         assert (earlier in until_failed(raised(1, message="bad sample 7"), play=play)[2]) is is_named
 
 
+@pytest.mark.parametrize(
+    ("counts", "reason"),
+    [({"visible_gpus": 1, "local_ranks": 2}, "runs 2 ranks, but it sees only 1 GPU"), ({"visible_gpus": 4}, "4 GPUs")],
+)
+def test_a_missing_gpu_is_explained_by_the_counts(counts, reason):
+    message = "CUDA error: invalid device ordinal"
+    _, advice, text = until_failed(raised(1, message=message, phase="setup", step=None, measurements=counts))
+    assert reason in text
+    assert "kernel" not in text
+    assert "one rank per GPU" in advice
+
+
 def test_every_field_of_the_table_is_one_that_the_evidence_supplies():
     texts = [row.text for rows in TABLE.values() for row in rows]
     used = {name for text in texts for _, name, _, _ in string.Formatter().parse(text) if name}

@@ -27,6 +27,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.watch.device.gpu_count import count_after_error
 from zrun.watch.device.memory_history import GpuMemoryHistory
 from zrun.watch.errors import exit_condition, own_exit, remote, samples
 from zrun.watch.errors.description import describe_chain, describe_dead_worker, type_name
@@ -184,6 +185,7 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
         return
     fields = {**record_origin(rank, error), **_describe_safely(error)}
     measurements = rank.part(GpuMemoryHistory).measurements() | _gather_evidence(rank, exception_chain(error)[0])
+    measurements |= count_after_error(fields["message"] or "")
     rank.note(RankEventKind.ERROR_REPORT, **fields, measurements=measurements, final=final)
     if final:
         rank.raise_flag(Flag.ERROR_REPORT)

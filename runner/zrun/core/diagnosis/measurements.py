@@ -41,6 +41,10 @@ class Measurements(TypedDict, total=False):
     """The size of /dev/shm, if the error is one that a lack of it causes."""
     workers_bytes: int
     """The host memory of the rank's loader workers and other children."""
+    visible_gpus: int
+    """How many GPUs the rank sees, if the error is one that too few of them cause."""
+    local_ranks: int
+    """The number of ranks on its node, if that is known to exceed `visible_gpus`."""
     gpu_steps: GpuSteps
     expandable_segments: bool
     """The allocator's option of that name is set."""

@@ -103,6 +103,8 @@ def _find_exhausted(failure: Failure) -> Cause | None:
     # `growth` is set if the use of a resource had risen steadily until it ran out.
     if failure.growth is not None:
         return _CAUSE_OF_GROWTH[failure.growth.resource]
+    if "visible_gpus" in failure.measurements:
+        return Cause.GPUS
     if failure.open_files_limit:
         return Cause.OPEN_FILES
     return Cause.SHARED_MEMORY if "shm_bytes" in failure.measurements else _CAUSE_OF_CODE.get(failure.code)

@@ -40,6 +40,9 @@ _RAISE_TIMEOUT: Final = "raise the script's own collective timeout{timeout} ({se
 
 # Each row is Row(phase, sign, text). A `Filler` is a sign that says what has filled the GPU.
 TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
+    Cause.GPUS: (
+        Row(None, None, "start at most one rank per GPU, and check CUDA_VISIBLE_DEVICES and the script's device index"),
+    ),
     Cause.GPU_MEMORY: (
         Row(None, Sign.LEAK, "{suspects}"),
         Row(None, Filler.GROWTH, "what stays allocated between steps has grown by {grown}: {suspects}"),

@@ -9,6 +9,7 @@ from zrun.core.diagnosis.gpu_memory import Filler
 class Cause(Enum):
     """What has gone wrong. The first members name a resource that has run out or failed."""
 
+    GPUS = auto()
     GPU_MEMORY = auto()
     HOST_MEMORY = auto()
     SHARED_MEMORY = auto()

@@ -53,6 +53,11 @@ def explain_crash(cause: Failure) -> list[str]:
     """Return what a user should know about this kind of crash beyond its error, or nothing."""
     if cause.open_files_limit:
         return [f"it ran out of file descriptors: the limit is {cause.open_files_limit:,} open files (ulimit -n)"]
+    if (gpu_count := cause.measurements.get("visible_gpus")) is not None:
+        gpus = "1 GPU" if gpu_count == 1 else f"{gpu_count} GPUs"
+        if ranks := cause.measurements.get("local_ranks"):
+            return [f"its node runs {ranks} ranks, but it sees only {gpus}"]
+        return [f"it asked for a GPU that it does not have: it sees {gpus}, numbered from 0"]
     if cause.code in _EXPLANATIONS:
         return [_EXPLANATIONS[cause.code]]
     if cause.code == ErrorCode.DEVICE_ERROR:
