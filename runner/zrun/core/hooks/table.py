@@ -214,6 +214,15 @@ _PYTHON: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "set-up-files",
+        modules=("os",),
+        installer="restart.set_up_files:install",
+        without="a restarted rank may read a port or a name that rank 0 has published in an earlier attempt",
+        hooks=(Hook("open", "After a restart, delays the read of a file that rank 0 may rewrite", Kind.AUDIT),),
+        needs=("set-up-end",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "resume-option",
         modules=("argparse",),
         installer="restart.script_saves.resume_option:install",
@@ -610,6 +619,14 @@ _TORCH: Final = (
             Hook("_get_default_timeout", "Makes the default timeout fire after the watchdog's limits"),
             Hook("_new_process_group_helper", "Remembers each group's timeout"),
         ),
+    ),
+    Feature(
+        "set-up-end",
+        modules=("torch.distributed.distributed_c10d",),
+        installer="restart.set_up_files:install_end",
+        without="zrun cannot tell which files an earlier set-up has written, so `set-up-files` is off",
+        hooks=(Hook("init_process_group", "Records when rank 0 reaches its first group"),),
+        layer=Layer.RESTART,
     ),
     Feature(
         "own-store",
@@ -1124,7 +1141,7 @@ _LAUNCHERS: Final = (
         modules=("torch.distributed.distributed_c10d",),
         installer=None,
         without="each task of `srun` stays a job of its own, even if the tasks join one process group",
-        hooks=(Hook("_new_process_group_helper", "Starts the tasks of a script's first group again, as one job"),),
+        hooks=(Hook("_new_process_group_helper", "Makes one job of the tasks of a script's first group"),),
     ),
     Feature(
         "task-folders",
