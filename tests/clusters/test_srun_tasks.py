@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from tests.clusters.slurm import Slurm, free_ports
 from tests.support.clusters.tasks import JobOfTasks
@@ -33,6 +34,9 @@ class Batch:
         self.folder = folder
         folder.mkdir()
         shutil.copy(Path(__file__).with_name("per_task.py"), folder / "train.py")
+        shutil.copy(Path(__file__).with_name("published.py"), folder)
+        (folder / "published.sh").write_text("python published.py\n")
+        (folder / "guarded.sh").write_text("python train.py guarded\n")
         (folder / "bind.sh").write_text(BIND.format(cores=" ".join(map(str, os.sched_getaffinity(0)))))
         (folder / "train.sh").write_text("python train.py loop\n")
         (folder / "log").touch()
@@ -51,6 +55,15 @@ class Batch:
 
     def steps(self):
         return [int(step) for step in re.findall(r"^step (\d+)$", self.log, re.MULTILINE)]
+
+    def starts(self, rank):
+        return (self.folder / f"starts-{rank}").read_text().splitlines()
+
+    def count_processes(self, *words):
+        """Count this batch's processes that have these arguments."""
+        processes = [process.info for process in psutil.process_iter(["cmdline", "cwd"])]
+        own = [process for process in processes if Path(process["cwd"] or "/").is_relative_to(self.folder)]
+        return sum(set(words) <= set(process["cmdline"] or ()) for process in own)
 
     def results(self):
         files = [*self.folder.glob("weights-*"), *self.folder.glob("task-?")]
@@ -167,8 +180,71 @@ def test_plain_scripts_below_a_shell_script_restart_together(submit):
     assert batch.results() == submit("bash bind.sh bash train.sh", 1, 2).finish().results()
 
 
+UNUSED_AFTER_JOIN = {
+    "Archive.path",
+    "CommandFolder.path",
+    "Preload._record_path",
+}
+"""What may still name the task's own job. Anything else needs one of the rank's `join_listeners`."""
+
+
+def test_tasks_join_in_place_and_start_once_in_each_attempt(submit):
+    batch = submit("zrun python published.py", 2, 1)
+    batch.until("steps", lambda: 8 in batch.steps())
+    assert [len(batch.starts(rank)) for rank in (0, 1)] == [1, 1]
+    assert (batch.count_processes("coordinator"), batch.log.count("dashboard: ")) == (1, 1)
+    assert list(batch.folder.glob("runs/*/")) == [batch.job.run_dir]
+    for rank in (0, 1):
+        assert set((batch.folder / f"holders-{rank}").read_text().split()) <= UNUSED_AFTER_JOIN
+        stored = (batch.job.run_dir / f"logs/attempt-1/rank-{rank}.jsonl").read_text()
+        for line in (f"task {rank} sets up", f"the child of task {rank} still prints"):
+            assert (batch.log.count(line), stored.count(line)) == (1, 1)
+
+    batch.kill_rank(1)
+    batch.until("the restart", lambda: "attempt 2 resumed" in batch.log)
+    batch.slurm.command("scontrol", "requeue", batch.number)
+    batch.until("the next allocation", lambda: "attempt 3 resumed" in batch.log)
+    assert batch.count_processes("coordinator") == 1
+
+    assert causes(batch.finish().job.verdict) == [("crash", 1)]
+    assert batch.steps().count(1) == 1
+    assert "warning" not in batch.log
+    # Every attempt of a rank draws the same numbers, and the two ranks draw different ones.
+    assert [batch.starts(rank) for rank in (0, 1)] == [3 * batch.starts(rank)[:1] for rank in (0, 1)]
+    assert batch.starts(0) != batch.starts(1)
+
+
+def test_below_a_shell_script_only_the_first_allocation_has_a_second_start(submit):
+    batch = submit("zrun bash published.sh", 1, 2)
+    batch.until("steps", lambda: 8 in batch.steps())
+    assert (len(batch.starts(1)), batch.log.count("dashboard: ")) == (2, 1)
+    batch.slurm.command("scontrol", "requeue", batch.number)
+    batch.until("the next allocation", lambda: "attempt 2 resumed" in batch.log)
+
+    assert causes(batch.finish().job.verdict) == []
+    assert (len(batch.starts(1)), batch.steps().count(1)) == (3, 1)
+
+
+def test_torchruns_restarted_ranks_wait_for_the_newly_published_file(submit):
+    torchrun = "torchrun --nnodes 2 --node-rank $SLURM_NODEID --master-port $MASTER_PORT"
+    batch = submit(f"bash -c 'exec zrun {torchrun} published.py'", 2, 1)
+    batch.until("steps", lambda: 8 in batch.steps())
+    batch.kill_rank(1)
+
+    assert causes(batch.finish().job.verdict) == [("crash", 1)]
+    assert (len(batch.starts(1)), batch.steps().count(1)) == (2, 1)
+
+
+def test_a_set_up_that_cannot_run_twice_runs_once(submit):
+    batch = submit("zrun --name sweep --max-restarts 0 python train.py guarded", 1, 2).finish()
+
+    assert batch.job.verdict["incidents"] == []
+    assert batch.steps() == list(range(1, 101))
+    assert (batch.folder / "table-0").read_text() == "start\n"
+
+
 def test_a_set_up_that_refuses_its_first_start_costs_no_restart(submit):
-    batch = submit("zrun --max-restarts 0 python train.py guarded", 1, 2).finish()
+    batch = submit("zrun --max-restarts 0 bash guarded.sh", 1, 2).finish()
 
     assert causes(batch.job.verdict) == [("refusal", None)]
     assert batch.steps() == list(range(1, 101))
@@ -190,3 +266,4 @@ def test_tasks_that_join_no_common_group_stay_independent(submit):
 
     assert sorted(re.findall(r"task (\d) begins", batch.log)) == ["0", "1"]
     assert (len(list(batch.folder.glob("runs/*/"))), batch.job.joined_runs()) == (2, [])
+    assert batch.log.count("dashboard: ") == 2

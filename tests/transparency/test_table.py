@@ -95,6 +95,8 @@ LAUNCHERS = [
     Case("fabric", "[zrun] python fabric_loop.py", "experiment-of-the-first/rank-0.pt experiment-of-the-first/rank-1.pt",
          (*LONE_CHILD, allowed.RENDEZVOUS), unordered=("stderr",), marks=FRAMEWORK),
     Case("srun-tasks", "srun -J train -N1 -n2 --gpus-per-task=1 [zrun] python task.py tcp://127.0.0.1:PORT", "model.pt",
+         (*LONE_CHILD, allowed.NETWORK), marks=SLURM),
+    Case("srun-shell", "srun -J train -N1 -n2 --gpus-per-task=1 [zrun] bash -c 'python task.py tcp://127.0.0.1:PORT; true'", "model.pt",
          (*LONE_CHILD, allowed.TASKS, allowed.NETWORK), marks=SLURM),
 ]
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from zrun.agent.shim.client import ShimStarter
-from zrun.core.ipc.shim_start import start_shim
+from zrun.agent.shim.task_transfer import take_over_or_start_shim
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 
@@ -37,7 +37,7 @@ class AgentConfig:
     """Ranks inherit this agent's environment instead of the submitter's: a scheduler prepared it for this node."""
     referral_address: tuple[str, int] | None = None
     """The host and port on which, between attempts, the agent tells joining nodes where the coordinator is."""
-    shim_starter: ShimStarter = start_shim
+    shim_starter: ShimStarter = take_over_or_start_shim
     """Starts a job's shim, the process that starts its ranks and holds their snapshots."""
 
     def address(self) -> str:

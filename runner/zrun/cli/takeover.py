@@ -15,8 +15,10 @@ import shlex
 import signal
 import socket
 import sys
+import time
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -31,11 +33,14 @@ from zrun.client.lookup import Target
 from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
+from zrun.core.host.private_files import make_folder
 from zrun.core.host.trust import read_own
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import reference_to, reveal_words
+from zrun.core.task_files import join_records
+from zrun.formats import set_ups
 from zrun.launch import rendezvous
 from zrun.launch.command_part import CommandPart
 from zrun.launch.launch_record import FIRST_NODE
@@ -43,7 +48,7 @@ from zrun.spec.job import JobSpec
 from zrun.spec.launchers.translation import RANK_ARGUMENTS
 from zrun.spec.syntax.problem import Wrong
 
-_STOPS: Final = (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED)
+STOPS: Final = (Exit.STOPPED, Exit.TIMED_OUT, Exit.INTERRUPTED)
 _UNCAUGHT_ERROR: Final = 1
 """Python's exit status after an exception."""
 
@@ -56,7 +61,7 @@ def main(request_file: Path) -> int:
     # The request file holds references in place of the secrets' values.
     launch = replace(launch, words=reveal_words(launch.words, secrets))
     context = replace(context, fields=context.fields | {"secrets": list(secrets)})
-    _forget_host(context)
+    forget_host(context)
     _pass_on_inheritance(launch)
 
     try:
@@ -68,8 +73,8 @@ def main(request_file: Path) -> int:
         return Exit.WRONG_USE
 
     request_file.unlink()  # tells the stand-in that the launch is accepted
-    code = report_errors(lambda: _run(request, folder, context))
-    if code in (*_STOPS, Exit.PREEMPTED):
+    code = report_errors(lambda: run_launch(launch, request, folder, context))
+    if code in (*STOPS, Exit.PREEMPTED):
         _end_command(folder, context, code)
     # A *stage* is a training script that the command runs without a launcher, as in `python fit.py`. The command
     # expects Python's exit status from it.
@@ -87,7 +92,7 @@ def _take_secrets(launch: Launch, context: CommandContext) -> dict[str, str]:
     return secrets
 
 
-def _forget_host(context: CommandContext) -> None:
+def forget_host(context: CommandContext) -> None:
     """Drop the variables that would send this launch's flight recorder dumps to the host's run directory."""
     for name in env.FLIGHT_DUMP_FILES:
         if context.job and context.job in env.get(name):
@@ -113,7 +118,7 @@ def _warn_not_watched(launch: Launch, error: Exception, secrets: dict[str, str])
 
 def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> None:
     """End the whole command, because this launch was stopped or preempted."""
-    if context.job and code in _STOPS:
+    if context.job and code in STOPS:
         host = Target(context.job, context.name, RunFolder(Path(context.runs, context.job)))
         with suppress(ZrunError), host.client() as client:  # otherwise it ends as preempted
             client.send_command(context.job, "stop", {})
@@ -123,7 +128,7 @@ def _end_command(folder: CommandFolder, context: CommandContext, code: int) -> N
     folder.relay_signal(signal.SIGTERM)
 
 
-def _run(request: Request, folder: CommandFolder, context: CommandContext) -> int:
+def run_launch(launch: Launch, request: Request, folder: CommandFolder, context: CommandContext) -> int:
     """Run the launch as a job, and return the exit code.
 
     A CommandPart ties the launch to the run that it had when the same command last ran. Suppose that a shell script
@@ -133,6 +138,8 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
     # `node` is None in a job with a single node.
     with torchrun_form.claim_node(request) as node:
         part = CommandPart(request.spec, folder, context, _node_id(request, node), console.say)
+        if launch.is_task and part.is_first:
+            part.run_listeners.append(partial(_record_join, launch, folder))
         part.activity = _describe(request.spec)
         # The first node announces the launch as it starts the job, and speaks for all tasks of an srun. Any other node
         # announces it here.
@@ -154,9 +161,21 @@ def _run(request: Request, folder: CommandFolder, context: CommandContext) -> in
     # If the program has only started further launches, those are the real runs, and `finish_host` removes this one.
     code = in_front.finish_host(part.folder, code) if node is None else code
     if has_program_chosen_code:
-        # The status may happen to equal one of _STOPS, for which `main` would end the whole command.
+        # The status may happen to equal one of STOPS, for which `main` would end the whole command.
         raise SystemExit(code)
     return code
+
+
+def _record_join(launch: Launch, command: CommandFolder, run: RunFolder) -> None:
+    """Note in the run what its later starts must know of the way in which srun's tasks have joined."""
+    if launch.has_begun:
+        set_ups.record_end(run, 0, command.started_at(), time.time())
+    with suppress(OSError):  # the tasks then join at their process group again
+        if launch.command_key:
+            make_folder(join_records(run))
+            (join_records(run) / launch.command_key).touch(0o600)
+    if env.get(env.TASK_JOB) and run.journal.exists():
+        console.say(f"zrun: the script runs again from its first line, because its tasks turn out to resume {run.job}")
 
 
 def _describe(spec: JobSpec) -> str:

@@ -4,7 +4,9 @@ squeue is not used, because variables such as SQUEUE_PARTITION hide jobs from it
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 from zrun.core import env
@@ -19,6 +21,50 @@ ENDED: Final = frozenset(
     {"BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED", "TIMEOUT"}
     | {FORGOTTEN}
 )
+
+
+class UnaskedError(Exception):
+    """A query has no answer yet, and may not be asked now. `ask` gets the answer."""
+
+    def __init__(self, ask: Callable[[], object]) -> None:
+        super().__init__()
+        self.ask = ask
+
+
+class Answers:
+    """Lets a launch that holds a lock use Slurm's answers without waiting for them.
+
+    While it is `in_use`, each query is asked once. While it `refuses_new`, a new one raises UnaskedError instead.
+    """
+
+    def __init__(self) -> None:
+        self.refuses_new = False
+        self._by_command: dict[tuple[str, ...], CompletedProcess[str]] = {}
+
+    @contextmanager
+    def in_use(self) -> Iterator["Answers"]:
+        token = _ANSWERS.set(self)
+        try:
+            yield self
+        finally:
+            _ANSWERS.reset(token)
+
+    def get(self, command: tuple[str, ...], timeout_s: float) -> "CompletedProcess[str]":
+        def ask() -> None:
+            self._by_command[command] = run(*command, timeout_s=timeout_s)
+
+        if command not in self._by_command:
+            if self.refuses_new:
+                raise UnaskedError(ask)
+            ask()
+        return self._by_command[command]
+
+
+_ANSWERS: Final[ContextVar[Answers | None]] = ContextVar("answers", default=None)
+
+
+def _query(*command: str, timeout_s: float) -> "CompletedProcess[str]":
+    return (_ANSWERS.get() or Answers()).get(command, timeout_s)
 
 
 def run(
@@ -64,7 +110,7 @@ def enclosing_job() -> str:
 
 
 def cluster_name(timeout_s: float) -> str:
-    config = run("scontrol", "show", "config", timeout_s=timeout_s).stdout
+    config = _query("scontrol", "show", "config", timeout_s=timeout_s).stdout
     name = re.search(r"^ClusterName\s*=\s*(\S+)", config, re.MULTILINE)
     return name[1] if name else ""
 
@@ -75,7 +121,7 @@ def describe(job: str, cluster: str = "", timeout_s: float = TIMEOUT_S) -> dict[
     The result is empty if Slurm does not answer.
     """
     cluster_option = [f"--clusters={cluster}"] if cluster else []
-    process = run("scontrol", *cluster_option, "--oneliner", "show", "job", job, timeout_s=timeout_s)
+    process = _query("scontrol", *cluster_option, "--oneliner", "show", "job", job, timeout_s=timeout_s)
     if FORGOTTEN in process.stderr or f"Job {job} not found" in (process.stdout + process.stderr).splitlines():
         return {"JobState": FORGOTTEN}
 

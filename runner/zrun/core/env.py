@@ -63,6 +63,8 @@ INHERITED: Final = "ZRUN_INHERITED"
 """For the agent: JSON of what a script had set before it was started again as a job. Its ranks get these variables."""
 TASK: Final = "ZRUN_TASK"
 """Set in a rank whose script srun would have started directly. Such a script gets Slurm's warning signals."""
+TASK_JOB: Final = "ZRUN_TASK_JOB"
+"""For the agent of a joined task: the task's own job, whose shim it takes over (core/ipc/task_join.py)."""
 TASK_FOLDERS: Final = "ZRUN_TASK_FOLDERS"
 """The file that lists what a task's first start has created (worker/command/task_folders.py)."""
 PLACE: Final = "ZRUN_PLACE"
@@ -218,6 +220,11 @@ def of_rank(name: str, default: str = "") -> str:
     if hidden_variables := get(PLACE):
         return str(json.loads(hidden_variables).get(name, default))
     return get(name, default)
+
+
+def is_one_of_several_tasks() -> bool:
+    """Whether this process belongs to a task of srun, whose step has other tasks too."""
+    return get("SLURM_STEP_NUM_TASKS", "1") != "1"
 
 
 def put(name: str, value: str) -> None:

@@ -85,6 +85,8 @@ class CommandPart(RunObserver):
         self.is_first = node == FIRST_NODE
         self.host = RunFolder(Path(context.runs, context.job)) if context.job else None
         """The job that runs the command, if the command runs as a job."""
+        self.run_listeners: list[Callable[[RunFolder], object]] = []
+        """Called with the run once it is chosen, before its ranks start."""
 
         invocation = launch_command.describe(spec, context, folder.started_at())
         self._script = _name_script(spec, invocation, context)
@@ -271,6 +273,8 @@ class CommandPart(RunObserver):
         """Record this launch in its run, and in its host."""
         super().on_run_chosen(folder)
         self._list_in_host(folder.job)
+        for listener in self.run_listeners:
+            listener(folder)
 
         if (earlier := self._read_earlier(folder)) is not None:
             # A previous launch of this command has saved new files (see `finish`). This run may build on the old ones.

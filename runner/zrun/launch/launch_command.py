@@ -95,7 +95,7 @@ class LaunchCommand(Command):
         folders = runs.find_runs_where(self.runs_dir, self.names.__contains__)
         return [self.view_run(folder) for folder in folders if folder.job not in self.used_run_ids]
 
-    def _twins(self) -> list[RunFolder]:
+    def find_twins(self) -> list[RunFolder]:
         """Return the runs that have this launch's identity. `Command.record` marks them as ambiguous.
 
         The base class finds those that are running now. This adds those of identical earlier lines in train.sh, unless
@@ -103,7 +103,7 @@ class LaunchCommand(Command):
         """
         used_runs = (self.view_run(RunFolder(self.runs_dir / job)) for job in self.used_run_ids)
         same = [run.folder for run in used_runs if run.match and run.match.is_exact and not run.edited_files]
-        return [*same, *super()._twins()]
+        return [*same, *super().find_twins()]
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
         return _compare_with_old_run(self, record)

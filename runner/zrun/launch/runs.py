@@ -5,7 +5,7 @@ import os
 import re
 import secrets
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -43,7 +43,8 @@ def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFol
     for entry in entries:
         folder = RunFolder(entry)
         if (name := read_spec(folder)["name"]) and is_wanted(name):
-            dated_runs.append((folder.spec_json.stat().st_mtime_ns, folder))
+            with suppress(FileNotFoundError):  # a task of srun has just discarded its own run
+                dated_runs.append((folder.spec_json.stat().st_mtime_ns, folder))
     return [folder for _, folder in sorted(dated_runs, key=lambda dated_run: dated_run[0], reverse=True)]
 
 
@@ -100,25 +101,43 @@ def write_once_key(folder: RunFolder, key: str) -> None:
 
 
 @contextmanager
-def launch_lock(runs: Path) -> Iterator[None]:
+def launch_lock(runs: Path, task: str = "") -> Iterator[None]:
     """Serialize launches in one runs directory. Raises UsageError if file locks are unavailable.
 
     Locks the directory itself, except on network file systems, which share only locks on files.
-    """
-    try:
-        _make_runs_folder(runs)
-        if is_network(runs):
-            handle = os.open(runs / f".launch-{os.getuid()}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        else:
-            handle = os.open(runs, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    except OSError as error:
-        raise _unwritable(runs, error) from error
 
-    try:
-        locks.lock(handle, fcntl.LOCK_EX, runs)
+    A `task` of srun chooses only among the runs of its number. So the tasks share that lock, and each excludes only the
+    launches with its number.
+    """
+    with ExitStack() as handles:
+
+        def open_lock(path: Path, flags: int) -> int:
+            handle = os.open(path, flags | os.O_CLOEXEC, 0o600)
+            handles.callback(os.close, handle)
+            return handle
+
+        try:
+            _make_runs_folder(runs)
+            if is_network(runs):
+                common = open_lock(runs / f".launch-{os.getuid()}.lock", os.O_RDWR | os.O_CREAT)
+            else:
+                common = open_lock(runs, os.O_RDONLY | os.O_DIRECTORY)
+            by_task = open_lock(runs / f".tasks-{os.getuid()}.lock", os.O_RDWR | os.O_CREAT) if task else None
+        except OSError as error:
+            raise _unwritable(runs, error) from error
+
+        is_shared = by_task is not None and _lock_byte(by_task, int(task))
+        locks.lock(common, fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX, runs)
         yield
-    finally:
-        os.close(handle)
+
+
+def _lock_byte(handle: int, offset: int) -> bool:
+    """Wait for the lock on one byte of a file. Return False if the file system has no such locks."""
+    try:
+        fcntl.lockf(handle, fcntl.LOCK_EX, 1, offset)
+    except OSError:
+        return False
+    return True
 
 
 def check_secrets(names: list[str]) -> None:

@@ -25,10 +25,12 @@ from zrun.client.lookup import is_supervised
 from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.host.private_files import read_plain, write_text
+from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
-from zrun.launch import command_record, runs
+from zrun.core.task_files import task_number_file
+from zrun.launch import command_record, runs, slurm_runs
 from zrun.launch.choice.decision import choose_run, runs_of_task
 from zrun.launch.choice.records import LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
@@ -121,7 +123,7 @@ class Command:
             write_text(folder.auto_resume_marker, "")
 
         # Runs of one command that are live at once are twins. A later repetition cannot say which of them it means.
-        twins = [twin for twin in self._twins() if twin != folder]
+        twins = [twin for twin in self.find_twins() if twin != folder]
         mark_twins(twins)
         record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
         record.write(folder.root)
@@ -165,9 +167,20 @@ class Command:
         return [run for run in runs_of_task(self.slurm, self._runs()) if run.match and run.match.is_exact]
 
     def _runs(self) -> list[PastRun]:
-        return [self.view_run(folder) for folder in runs.find_runs(self.runs_dir, self.spec.name)]
+        folders = runs.find_runs(self.runs_dir, self.spec.name)
+        return [self.view_run(folder) for folder in folders if not self._is_of_other_task(folder)]
 
-    def _twins(self) -> list[RunFolder]:
+    def _is_of_other_task(self, folder: RunFolder) -> bool:
+        """Whether this is one of srun's tasks, and must leave the run to another, which may be launching it now."""
+        task = slurm_runs.own_task_number(self.spec)
+        if not task or folder.job == self.resume:
+            return False
+        if runs_task := read_or_empty(task_number_file(folder)):
+            return runs_task != task
+        # A command's identity has the task's number, but its name does not.
+        return self.named and task != "0"
+
+    def find_twins(self) -> list[RunFolder]:
         """Return the live runs of this very command."""
         return [run.folder for run in self.exactly_matching_runs() if has_processes(run.folder, self.slurm, self.port)]
 

@@ -28,6 +28,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.supervisor import slurm_job
+from zrun.spec.job import JobSpec
 
 _JOB_FILE: Final = "slurm-job-file.json"
 _CLOCK_SLACK_S: Final = 2.0
@@ -37,6 +38,12 @@ class StoppedError(UsageError):
     """The user has stopped the run that this allocation was to continue."""
 
     exit_code = Exit.STOPPED
+
+
+def own_task_number(spec: JobSpec) -> str:
+    """Return the task's number if this is the own job of one of srun's several tasks, and otherwise ""."""
+    is_own_job = spec.is_task and spec.once_per_node and env.is_one_of_several_tasks()
+    return env.get("SLURM_PROCID") if is_own_job else ""
 
 
 def is_left_to_us(folder: RunFolder) -> bool:
@@ -78,7 +85,7 @@ def check_not_stopped(folder: RunFolder) -> None:
         raise StoppedError(f"{folder.job} was stopped, so this Slurm job does not continue it")
 
 
-def begin(folder: RunFolder, submission: Submission | None = None) -> None:
+def begin(folder: RunFolder, submission: Submission | None = None, *, asks_slurm: bool = True) -> None:
     """Record that the enclosing batch job has begun the run. Outside a batch job, remove the run's SlurmRecord."""
     job = slurm_job.from_env()
     record = slurm_record.read(folder)
@@ -90,8 +97,27 @@ def begin(folder: RunFolder, submission: Submission | None = None) -> None:
 
     # This is a new launch of the run, so an earlier `zrun stop` no longer applies.
     slurm_record.withdraw_stop(folder)
+    _write_record(folder, submission, describe_enclosing_job() if asks_slurm else {})
+
+
+def complete_record(folder: RunFolder) -> None:
+    """Add what Slurm knows to a record that was begun without asking it."""
+    record = slurm_record.read(folder)
+    if record is not None and not record["origin"]:
+        with suppress(OSError):
+            _write_record(folder, record["submission"], describe_enclosing_job())
+
+
+def describe_enclosing_job() -> dict[str, str]:
+    job = slurm_job.from_env()
+    if job is None or not env.get("SLURM_CLUSTER_NAME"):
+        return {}
+    return slurm_commands.describe(job.id, timeout_s=slurm_job.URGENT_S)
+
+
+def _write_record(folder: RunFolder, submission: Submission | None, scontrol_fields: dict[str, str]) -> None:
+    job = slurm_job.from_env()
     cluster = env.get("SLURM_CLUSTER_NAME")
-    scontrol_fields = slurm_commands.describe(job.id, timeout_s=slurm_job.URGENT_S) if job and cluster else {}
     # Only a batch job needs a record, because Slurm requeues no other. BatchFlag is "0" under `salloc`, for example.
     if job is None or not cluster or scontrol_fields.get("BatchFlag") == "0":
         slurm_record.locate(folder).unlink(missing_ok=True)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from torch.distributed import HashStore
 
-from zrun.worker.command import tasks
+from zrun.worker.command.tasks import vote as tasks
 
 
 def vote(members, size):
@@ -40,6 +40,25 @@ def members(tmp_path):
 def test_one_member_decides_for_all(members, rank, changes, expected):
     members[rank] = replace(members[rank], **changes)
     assert vote(members, 3) == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "terms"),
+    [
+        ({}, ("", "key", 20001)),
+        ({"obstacle": "it is below a shell"}, ("it is below a shell", "key", 20001)),
+        ({"command_key": "other"}, ("", "", 20001)),
+        ({"runs": "/local", "has_token": True}, ("", "", 20001)),
+    ],
+)
+def test_all_members_join_on_the_same_terms(members, changes, terms):
+    members = [replace(task, command_key="key", port=20001 + rank) for rank, task in enumerate(members)]
+    members[2] = replace(members[2], **changes)
+    store = HashStore()
+    votes = [tasks.Vote(store, rank, 3) for rank in range(3)]
+    with ThreadPoolExecutor(3) as pool:
+        assert set(pool.map(tasks.Vote.take_part, votes, members)) == {tasks.JOIN}
+    assert {(member.obstacle, member.command_key, member.port) for member in votes} == {terms}
 
 
 def test_nobody_starts_again_if_a_member_does_not_vote(members, monkeypatch):

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.shim.agent_link import AgentLink
-from zrun.agent.shim.child_watch import ChildWatch
+from zrun.agent.shim.child_watch import ChildWatch, kill
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.agent.shim.lock import LockWaiter, ShimLock
 from zrun.agent.shim.messages import (
@@ -35,16 +35,19 @@ from zrun.agent.shim.messages import (
     ShimRequest,
     SpawnFailed,
     SpawnRequest,
+    StandbyRequest,
 )
 from zrun.agent.shim.output_relay import OutputRelay
 from zrun.agent.shim.process_tree import ProcessTree
 from zrun.agent.shim.spawn import Spawned
 from zrun.agent.shim.standbys import NotReadyError, Standbys
+from zrun.agent.shim.task_transfer import Transfer, await_transfer
 from zrun.core import env
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.clock import StallTolerantClock
 from zrun.core.host.locks import NoLocksError
 from zrun.core.host.storage_thread import StorageThread
+from zrun.core.ipc import task_join
 from zrun.core.ipc.events import admission_path
 from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, file_name
 from zrun.formats.logs.process_log import log_line
@@ -85,7 +88,18 @@ class Shim:
     and OutputRelay copies the ranks' output.
     """
 
-    def __init__(self, control: socket.socket, beats: int, job: str, boot: str, lock: Path, shm: Path) -> None:
+    def __init__(
+        self,
+        control: socket.socket,
+        beats: int,
+        job: str,
+        boot: str,
+        lock: Path,
+        shm: Path,
+        *,
+        output: OutputRelay,
+        arrival: Transfer | None,
+    ) -> None:
         self._job = job
         self._boot = boot
         self._lock_path = lock
@@ -94,10 +108,8 @@ class Shim:
         self._selector = selectors.DefaultSelector()
         self._process_tree: ProcessTree | None = None
         self._watch = ChildWatch(self._selector, self._send_after_output, self._reaped)
-        console = ConsoleLink.connect(env.get(env.CONSOLE))
-        self._output = OutputRelay(console)
-        # `streams` are the standard streams of the user's console, if the job has one.
-        self._ranks_stdin = console.streams[0] if console.streams else subprocess.DEVNULL
+        self._output = output
+        self._ranks_stdin = output.ranks_stdin
         self._standbys: Standbys | None = None
         self._spawned: dict[int, Spawned] = {}
         self._storage = StorageThread()
@@ -111,6 +123,16 @@ class Shim:
         self._quit = False
         self._requests: deque[ShimRequest] = deque()
         """The requests that have been read, and wait for their turn."""
+
+        self._arrival = arrival
+        """The running rank that this shim has brought from a task's own job, until an attempt takes it."""
+        self.transfer: Transfer | None = None
+        """Set once this shim is to leave such a job."""
+        self._join_listener = None
+        if env.is_one_of_several_tasks() and arrival is None:
+            self._join_listener = task_join.listen(job, task_join.SHIM)
+        if self._join_listener is not None:
+            self._selector.register(self._join_listener, selectors.EVENT_READ)
 
     def run(self, *, grouped: bool) -> int:
         """Run until the agent quits or is lost, then clean up. With `grouped`, use a cgroup if possible."""
@@ -128,28 +150,50 @@ class Shim:
 
         try:
             self._standbys = Standbys(self._selector, self._agent.send, process_tree)
-            cleanup = process_tree.kill_all(self._watch, self._send_keepalive)  # what an earlier shim has left
+            cleanup = CleanupResult(left=[], removed=[])
+            if self._arrival is None:
+                cleanup = process_tree.kill_all(self._watch, self._send_keepalive)  # what an earlier shim has left
             # `begin` starts to track this shim's processes, and returns how it does that, such as "cgroup".
             self._agent.send({"said": "ready", "means": process_tree.begin(grouped=grouped), **cleanup})
             while not self._over:
                 self._poll()
         finally:  # even after a bug, no process may outlive the shim
-            self._quit = True
-            for pid in self._spawned:  # even a snapshot's writer ends with the shim
-                process_tree.forget(pid)
-            if self._agent.why_gone:
-                self._report_kill(self._agent.why_gone, self._stalled_s)
-            if self._standbys is not None:
-                self._standbys.drop()
-            self._agent.send({"said": "over", **self._kill_all()})
-            process_tree.close()
-            self._output.close()
-            self._memory.close()  # last, because freeing large snapshots takes longer than the agent waits
+            if self._join_listener is not None:
+                self._join_listener.close()
+            if self.transfer is None:
+                self._clean_up(process_tree)
+            else:
+                self._leave_job(lock)
         return 0
+
+    def _clean_up(self, process_tree: ProcessTree) -> None:
+        self._quit = True
+        for pid in self._spawned:  # even a snapshot's writer ends with the shim
+            process_tree.forget(pid)
+        if self._agent.why_gone:
+            self._report_kill(self._agent.why_gone, self._stalled_s)
+        if self._standbys is not None:
+            self._standbys.drop()
+        self._agent.send({"said": "over", **self._kill_all()})
+        process_tree.close()
+        self._output.close()
+        self._memory.close()  # last, because freeing large snapshots takes longer than the agent waits
+
+    def _leave_job(self, lock: ShimLock) -> None:
+        """Release what belongs to a task's own job. Its rank and its output go on in the joined job."""
+        if self._standbys is not None:
+            self._standbys.drop()
+        self._memory.close()
+        self._storage.close()
+        self._selector.close()
+        self._agent.control.close()
+        for descriptor in (self._agent.keepalives, *self._watch.all_pidfds()):
+            os.close(descriptor)
+        lock.close()
 
     @property
     def _over(self) -> bool:
-        return self._quit or bool(self._agent.why_gone)
+        return self._quit or bool(self._agent.why_gone) or self.transfer is not None
 
     def _acquire(self, lock: ShimLock) -> bool:
         """Wait for a previous shim to release the lock. Return False if the agent goes away first."""
@@ -172,6 +216,10 @@ class Shim:
                 self._requests.extend(map(json.loads, self._agent.read_requests()))
             elif key.fileobj == self._agent.keepalives:
                 self._agent.read_keepalives()
+            elif self._join_listener is not None and key.fileobj is self._join_listener:
+                self.transfer = await_transfer(self._join_listener)
+                if self.transfer is not None:
+                    return
             elif self._standbys is not None:
                 self._standbys.read_status(key.fileobj)
         while self._requests:
@@ -247,8 +295,7 @@ class Shim:
             case "spawn":
                 self._spawn(request)
             case "standby" if self._standbys is not None:
-                self._register_tmpdir(request)
-                self._standbys.spawn(request, self._ranks_stdin)
+                self._start_standby(self._standbys, request)
             case "drop-standbys" if self._standbys is not None:
                 self._standbys.drop()
             case "hurry-standbys" if self._standbys is not None:
@@ -278,9 +325,25 @@ class Shim:
             case "quit":
                 self._quit = True
 
+    def _start_standby(self, standbys: Standbys, request: StandbyRequest) -> None:
+        self._register_tmpdir(request)
+        if self._arrival is None:
+            standbys.spawn(request, self._ranks_stdin)
+        else:
+            standbys.adopt(request["rank"], self._arrival.proc, self._arrival.connection)
+            self._arrival = None
+
     def _relay(self, request: RelayRequest) -> None:
+        folder = Path(request["folder"])
+        # A rank that has begun its script as a first attempt cannot resume a run.
+        if self._arrival is not None and request["attempt"] > 1:
+            kill([stat.proc for stat in map(procfs.read_stat, procfs.descendants(os.getpid())) if stat])
+            self._arrival = None
         try:
-            self._output.open(Path(request["folder"]), request["attempt"], request["ranks"])
+            if self._arrival is None:
+                self._output.open(folder, request["attempt"], request["ranks"])
+            else:
+                self._output.move_to(folder, request["attempt"], request["ranks"][0])
         except OSError as error:
             self._report_no_relay(error)
 
@@ -372,6 +435,7 @@ class Shim:
         assert self._process_tree is not None
         cleanup = self._process_tree.kill_all(self._watch, self._serve_while_killing)
         self._output.close_streams()
+        self._arrival = None
         # No keepalive was read during the kill, so that time must not count as the agent's silence.
         self._agent.reset_silence()
         return cleanup
@@ -420,17 +484,29 @@ def main() -> int:
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
         signal.signal(number, lambda *_: None)  # not SIG_IGN: that would be inherited by torchrun and the ranks
-    os.set_inheritable(options.control, False)
-    os.set_inheritable(options.beats, False)
 
-    control = socket.socket(fileno=options.control)
-    shim = Shim(control, options.beats, options.job, options.boot, Path(options.lock), Path(options.shm))
-    # Under cgroup v1, Slurm's last SIGKILL would miss the processes of a cgroup below its own.
-    is_in_slurm_job = bool(env.get("SLURM_JOB_ID"))
+    output = OutputRelay(ConsoleLink.connect(env.get(env.CONSOLE)))
     try:
-        return shim.run(grouped=not (options.no_cgroup or is_in_slurm_job))
+        if transfer := _serve(options, output, arrival=None):
+            _serve(parser.parse_args(transfer.arguments), output, arrival=transfer)
     except NoLocksError as error:
         sys.exit(f"{error}: {error.hint}")
+    return 0
+
+
+def _serve(options: argparse.Namespace, output: OutputRelay, *, arrival: Transfer | None) -> Transfer | None:
+    """Serve one job. Return a Transfer if this process is to serve another."""
+    os.set_inheritable(options.control, False)
+    os.set_inheritable(options.beats, False)
+    control = socket.socket(fileno=options.control)
+    lock = Path(options.lock)
+    shim = Shim(
+        control, options.beats, options.job, options.boot, lock, Path(options.shm), output=output, arrival=arrival
+    )
+    # Under cgroup v1, Slurm's last SIGKILL would miss the processes of a cgroup below its own.
+    is_in_slurm_job = bool(env.get("SLURM_JOB_ID"))
+    shim.run(grouped=not (options.no_cgroup or is_in_slurm_job))
+    return shim.transfer
 
 
 if __name__ == "__main__":

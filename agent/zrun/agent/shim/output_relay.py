@@ -14,6 +14,7 @@ import contextlib
 import fcntl
 import os
 import select
+import subprocess
 import termios
 import threading
 from collections.abc import Sequence
@@ -61,6 +62,7 @@ class _Stream:
             self.outlet = self._open_pipe(inlet) if terminal is None else self._open_terminal(inlet, stack)
             stack.callback(os.close, self.outlet)
             os.set_blocking(self.outlet, False)
+            self._terminal_path = None if terminal is None else inlet.readlink()
             if terminal is None:
                 with contextlib.suppress(OSError):  # the rank then writes all markers to the pipe
                     self._slot = self._open_slot(slot_path(inlet), stack)
@@ -94,6 +96,20 @@ class _Stream:
         termios.tcsetattr(other_end, termios.TCSANOW, modes)
         inlet.symlink_to(os.ttyname(other_end))
         return outlet
+
+    def move_to(self, folder: Path, source: Source) -> None:
+        """Serve another job's spool, which also gets the output so far. The writers notice nothing. Raises OSError."""
+        self.source = source
+        with Path(f"/proc/self/fd/{self._spool}").open("rb") as old_spool:
+            spool = open_append(spool_path(folder, source.rank, source.stream))
+            os.dup2(spool, self._spool, inheritable=False)
+            os.close(spool)
+            while piece := old_spool.read(_PIPE_BYTES):
+                self._store(memoryview(piece.lstrip(b"\0")))  # the agent punches holes into a long spool
+
+        inlet = inlet_path(folder, source.rank, source.stream)
+        inlet.symlink_to(self._terminal_path or f"/proc/{os.getpid()}/fd/{self.outlet}")
+        self._resources.callback(inlet.unlink, missing_ok=True)
 
     def follow_size(self) -> None:
         if self._terminal is not None:
@@ -166,6 +182,8 @@ class OutputRelay:
 
     def __init__(self, link: ConsoleLink) -> None:
         self._link = link
+        self.ranks_stdin = link.streams[0] if link.streams else subprocess.DEVNULL
+        """The stdin of the user's console, if the job has one."""
         self._streams: dict[int, _Stream] = {}
         self._lock = threading.Lock()
         self._readable = select.epoll()
@@ -188,6 +206,14 @@ class OutputRelay:
         with self._lock:
             for opened in self._streams.values():
                 self._link.send(opened.source, b"")
+
+    def move_to(self, folder: Path, attempt: int, rank: int) -> None:
+        """Keep the channels of the node's only rank, which continues as `rank` of another job. Raises OSError."""
+        with self._lock:
+            for stream in self._streams.values():
+                stream.move_to(folder, Source(attempt, rank, 0, stream.source.stream))
+            if Channel.STDOUT in self._link.channels(0):
+                self._open_channel(folder, Source(attempt, rank, 0, STDERR), Channel.STDOUT)
 
     def add(self, folder: Path, attempt: int, rank: int) -> None:
         """Create channels for a further rank of a job's only node, unless it has them. Raises OSError."""

@@ -37,7 +37,8 @@ class _Standby:
     rank: int
     proc: Proc
     control_socket: socket.socket
-    child: Spawned
+    child: Spawned | None
+    """None for an adopted process."""
     ready: bool = False
 
 
@@ -76,6 +77,13 @@ class Standbys:
         self._selector.register(shim_end, selectors.EVENT_READ)
         self._by_rank[rank] = _Standby(rank, Proc(child.pid, stat.started if stat else 0), shim_end, child)
         self._send({"said": "standby-started", "rank": rank, "pid": child.pid})
+
+    def adopt(self, rank: int, proc: Proc, control_socket: socket.socket) -> None:
+        """Take a child that already waits for its activation as a ready standby."""
+        control_socket.setblocking(False)
+        self._selector.register(control_socket, selectors.EVENT_READ)
+        self._by_rank[rank] = _Standby(rank, proc, control_socket, child=None, ready=True)
+        self._send({"said": "standby-ready", "rank": rank, "pid": proc.pid})
 
     def read_status(self, fileobj: object) -> None:
         """Read a standby's status, and pass it on to the agent. Does nothing if `fileobj` is no standby's socket.
@@ -170,7 +178,7 @@ class Standbys:
         standby = self._by_rank.pop(rank)
         self._selector.unregister(standby.control_socket)
         standby.control_socket.close()
-        return standby.child.close()
+        return None if standby.child is None else standby.child.close()
 
 
 def _open_listener(host: str, port: int) -> socket.socket:

@@ -24,12 +24,14 @@ def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
 
     program = arguments[: 2 if arguments[:1] == ["-m"] else 1]
     run_dir = _find_newest_launch(Path(context.runs), program)
-    if run_dir is None:
-        return False
+    return run_dir is not None and would_resume(context, RunFolder(run_dir))
 
+
+def would_resume(context: CommandContext, folder: RunFolder) -> bool:
+    """Whether the state of this run lets the command continue it."""
     verdict: dict[str, object] = {}
     with suppress(OSError, ValueError):  # a run that was killed has no verdict
-        verdict = json.loads(RunFolder(run_dir).verdict_file.read_text())
+        verdict = json.loads(folder.verdict_file.read_text())
     state = verdict.get("state")
     # A run that has failed or was stopped resumes only with `--resume`, unless it has merely run out of time.
     if state in (JobState.FAILED, JobState.STOPPED) and not verdict.get("timed_out"):

@@ -63,6 +63,7 @@ class Host:
             self._new_processes = NewProcesses(self._rank, command, folder)
             torchrun.before_launch.append(self._new_processes.require_room_for_launcher)
             launchers.watch(str(Path.cwd()), arguments)
+            launchers.resume_tasks(str(Path.cwd()))
             if patches.is_on("commands") and (hooks := patches.acquire("commands")):
                 hooks.on_audit_events(self._new_processes.examine)
                 # `is_program` means a command that runs once per node, or one that is no Python script. It may
@@ -102,7 +103,17 @@ class Host:
             # Warn of processes below the command that seem to train without those hooks.
             self._launches.unwatched_training_check = processes.Escapes(rank.warn, context.fields["secrets"])
         rank.pollers.append(self._launches.poll)
+        rank.join_listeners.append(self._stop_hosting)
         return folder
+
+    def _stop_hosting(self) -> None:
+        """Become an ordinary rank, whose children do not load zrun's hooks."""
+        if self._launches is not None:
+            self._rank.remove_poller(self._launches.poll)
+        self._launches = None
+        variables = env.snapshot()
+        original = injection.without_injected_paths(variables)
+        env.set_or_unset({name: original.get(name) for name in variables if original.get(name) != variables[name]})
 
     @contextmanager
     def running(self) -> Iterator[None]:

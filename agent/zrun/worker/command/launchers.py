@@ -12,7 +12,7 @@ declines, the launcher goes on to start its ranks as usual.
     DeepSpeed                 starts its first rank           waits for the job, and exits with its status
     Accelerate, one process   builds that process's command   runs a stand-in in place of that command
     Lightning                 is about to add ranks           stays rank 0 if it can, or else becomes a stand-in
-    srun                      has its tasks form a group      becomes a stand-in, if the tasks agree
+    srun                      has its tasks form a group      joins their job if it can, or else becomes a stand-in
 
 Where the script's own process becomes a stand-in, the job's ranks run the script again from its first line.
 """
@@ -57,14 +57,21 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
     if script_start.is_one_of_srun_tasks():
         installers["srun-tasks"] = partial(srun.hook, os.sched_getaffinity(0))
         installers["task-folders"] = task_folders.record
-    elif env.get(env.TASK_FOLDERS):
-        # srun's tasks have become one job, whose ranks run the script from its first line. This is such a rank.
-        installers["srun-tasks"] = srun.hook_second_start
+    elif env.get(env.PLACE):
+        installers["srun-tasks"] = srun.hook_joined_rank
     if was_called_before:
         return  # the first call has registered the hooks
     for name, install in installers.items():
         for module in FEATURES[name].modules:
             when_imported(module, Guard(name, warn).wrap(partial(install_hooks, name, install)))
+
+
+def resume_tasks(workdir: str) -> None:
+    """Call before the script starts. This does not return if the tasks of srun continue their joined run."""
+    watch(workdir)
+    if script_start.is_one_of_srun_tasks():
+        with Guard("the resume of srun's tasks from their first line", warn):
+            srun.resume_joined_run()
 
 
 def at_start(words: list[str]) -> None:

@@ -57,7 +57,7 @@ def take_over(launch: Launch, variables: Mapping[str, str] | None = None) -> int
     # The launch gets the launcher's environment, without the entries that have loaded zrun's hooks into it.
     launch_env = injection.without_injected_paths(env.snapshot() if variables is None else variables)
     request_file = _write_request(folder, context, launch, launch_env)
-    takeover_env = _takeover_environment(context, launch_env)
+    takeover_env = takeover_environment(context, launch_env)
     flush_streams()
     try:
         command = [*own_command("zrun.cli.takeover", context.python), str(request_file)]
@@ -96,7 +96,7 @@ def _write_request(
     return request_file
 
 
-def _takeover_environment(context: CommandContext, launch_env: Mapping[str, str]) -> dict[str, str]:
+def takeover_environment(context: CommandContext, launch_env: Mapping[str, str]) -> dict[str, str]:
     """Return the launch's variables, with PYTHONPATH and the like as zrun had them before the command changed them."""
     merged_env = env.without_zrun_variables(launch_env) | context.own_variables
     # In `own_variables`, None stands for a variable that was not set.

@@ -6,6 +6,9 @@ There are two modes:
   on all ranks, so that they build the same model.
 - Otherwise the seed comes from the job's id and the rank. As under torchrun, ranks and jobs then draw different
   numbers. But the attempts of one job draw the same, so a random data split survives a restart.
+
+A task of srun that has joined in place was seeded as rank 0 of its own job. So its later attempts are too, and the
+configured seed gives it numbers of its own only from its first process group on.
 """
 
 import hashlib
@@ -13,9 +16,15 @@ import random
 import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.host import atomic_files
+from zrun.core.host.private_files import make_folder
+from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
+from zrun.core.task_files import join_records
 from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
@@ -33,6 +42,7 @@ _STATE_READERS: Final[dict[str, Callable[[Any], object]]] = {
 """For each generator's module, the function that reads its state."""
 _on_api_use: list[Callable[[], object]] = []
 """Holds the function that switches to the configured seed, as long as the seed from the job's id is in use."""
+_on_first_group: list[Callable[[], object]] = []
 
 
 def seed_script(rank: RankContext, arguments: list[str]) -> None:
@@ -40,21 +50,50 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
     configured_seed = int(env.get(env.SEED) or rank.settings.seed)
     guard = Guard("detection of zrun imports", rank.warn)
     job_sets_seed = bool(configured_seed or rank.settings.seed_explicit)
+    own_job = _read_own_job(rank)
+    job = own_job or env.get(env.JOB)
+    number = 0 if own_job else rank.rank
     if job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
-        seeder = _Seeder(rank, configured_seed)
+        seeder = _Seeder(rank, number, configured_seed)
     else:
-        seeder = _Seeder(rank, _seed_from_job_id() + rank.rank)
+        seeder = _Seeder(rank, number, _seed_from_job_id(job) + number)
         # `imports_zrun` only scans source files, so code that is loaded dynamically may still use the API.
         _on_api_use[:] = [partial(seeder.switch, configured_seed)]
+
+    _on_first_group[:] = [seeder.follow_rank]
+    rank.join_listeners += [pass_first_group, partial(_write_own_job, rank, job)]
 
     seeder.seed("random", random)
     for name in ("numpy.random", "torch"):
         when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
 
 
-def _seed_from_job_id() -> int:
+def _own_job_file(rank: RankContext) -> Path:
+    return join_records(RunFolder(Path(env.get(env.RUN_DIR)))) / f"own-job-{rank.rank}"
+
+
+def _read_own_job(rank: RankContext) -> str:
+    """Return the id of the job in which this task of srun has first been seeded, or "". Raises UnreadableError."""
+    if not env.get(env.PLACE):
+        return ""
+    file = _own_job_file(rank)
+    return reads.read_or_fail_attempt("the task's seed", lambda: file.read_text() if reads.exists(file) else "")
+
+
+def _write_own_job(rank: RankContext, job: str) -> None:
+    make_folder(_own_job_file(rank).parent)
+    atomic_files.write_bytes(_own_job_file(rank), job.encode())
+
+
+def pass_first_group() -> None:
+    """Call in a joined task of srun when it creates a process group."""
+    while _on_first_group:
+        _on_first_group.pop()()
+
+
+def _seed_from_job_id(job: str) -> int:
     """Return a hash of 31 bits. Scripts pass `torch.initial_seed()` to NumPy, which rejects 2**32 and more."""
-    job = "" if env.get(env.DRILL) else env.get(env.JOB)  # `zrun drill` compares two jobs, so they share a seed
+    job = "" if env.get(env.DRILL) else job  # `zrun drill` compares two jobs, so they share a seed
     return int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
 
 
@@ -67,8 +106,10 @@ def api_used() -> None:
 class _Seeder:
     """Seeds Python and NumPy differently on each rank, and torch with `seed` itself."""
 
-    def __init__(self, rank: RankContext, seed: int) -> None:
+    def __init__(self, rank: RankContext, number: int, seed: int) -> None:
         self._rank = rank
+        self._number = number
+        """The rank from which the seeds are derived."""
         self._seed = seed
         self._seeded: dict[str, tuple[Any, object]] = {}
         """Each generator's module, and what identifies the seed that it got here."""
@@ -76,12 +117,19 @@ class _Seeder:
     def seed(self, name: str, module: Any) -> None:
         if self._rank.is_forked_child:
             return  # this is a child process of the rank, and all of those would draw the same numbers
-        derived = derive_seeds(self._seed, self._rank.rank, _BEFORE_ANY_STEP)
+        derived = derive_seeds(self._seed, self._number, _BEFORE_ANY_STEP)
         if name == "torch":
             module.manual_seed(self._seed)
         else:
             module.seed(derived.python if name == "random" else derived.numpy)
         self._seeded[name] = module, _identify(name, module)
+
+    def follow_rank(self) -> None:
+        """Give Python and NumPy the seeds of the process's present rank, unless the script has used or seeded them."""
+        self._number = self._rank.rank
+        for name, (module, identity) in [*self._seeded.items()]:
+            if name != "torch" and _identify(name, module) == identity:
+                self.seed(name, module)
 
     def switch(self, seed: int) -> None:
         """Use another seed, but leave alone every generator that the script may have seeded."""

@@ -20,6 +20,7 @@ from zrun.cli.launcher.ending import find_better_hint, print_verdict
 from zrun.cli.launcher.passthrough import Passthrough
 from zrun.cli.launcher.polling import CoordinatorPoller
 from zrun.cli.launcher.stopping import JobStopper
+from zrun.cli.launcher.task_job import JoinListener
 from zrun.cli.output import console
 from zrun.cli.output.display import Display, notice_key
 from zrun.cli.output.notices import collect_notices
@@ -31,7 +32,7 @@ from zrun.cli.output.verdict import command_exit_status
 from zrun.client.disk_use import without_deleted
 from zrun.client.job import final_code
 from zrun.client.lookup import Target, is_supervised
-from zrun.client.stored import read_supervisor
+from zrun.client.stored import read_launches, read_supervisor
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.host.deleted_files import is_missing
 from zrun.core.host.syscalls import send
@@ -39,6 +40,7 @@ from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import StatusView, decode_status
+from zrun.launch import slurm_runs
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor import pid1
@@ -71,6 +73,8 @@ class Viewer:
     """Further signals that end the job. If zrun does not save for the script, it gets that signal and not SIGTERM."""
     srun_task_signals: TaskSignals | None = None
     """Set if the script is a task of srun."""
+    join_listener: JoinListener | None = None
+    """Set for the own job of one of srun's several tasks. That is announced only once it is seen to stay apart."""
     asks_slurm_on_sigterm: bool = False
     """On SIGTERM, ask Slurm whether the job was cancelled or preempted."""
 
@@ -99,6 +103,7 @@ class Viewer:
 
     _supervisor: StartedSupervisor | None = None
     _debugger: DebugConsole | None = None
+    _is_announcement_held: bool = False
     _resume_notice: ResumeNotice = field(default_factory=ResumeNotice)
     _display: Display = field(init=False)
     _poller: CoordinatorPoller = field(init=False)
@@ -112,7 +117,10 @@ class Viewer:
         self._state_lines = StateLines(self._display, self._stopper.is_stop_known)
 
     def run(self) -> int:
-        """Follow the job and return its exit code. Raises ZrunError if its coordinator and supervisor are gone."""
+        """Follow the job and return its exit code. Raises ZrunError if its coordinator and supervisor are gone.
+
+        Raises TaskJoins if the job is to be replaced by that of all of srun's tasks.
+        """
         if self.target.folder is not None:
             self._connect_to_ranks(self.target.folder)
         if self.has_earlier_attempts:
@@ -150,12 +158,15 @@ class Viewer:
         self._supervisor = start()
         if self.output_passthrough is not None:
             self.output_passthrough.outlive_until(self._supervisor.pid)
+        self._is_announcement_held = self.join_listener is not None and not self.has_earlier_attempts
         wait_for_coordinator(self.target, self._supervisor, self._announce)
         self._state_lines.note_start(time.monotonic())
         self._skip_warnings_of_host()
 
     def _announce(self) -> None:
         """Print the first line, with the dashboard's address."""
+        if self._is_announcement_held:
+            return
         parts = [self.heading] if self.heading else []
         # A guest is a launch inside a host job. It uses the host's coordinator, whose address was printed already.
         if not isinstance(self._supervisor, GuestSupervisor):
@@ -212,6 +223,7 @@ class Viewer:
 
             now = time.monotonic()
             self._display.show_new_lines()
+            self._look_for_join()
             if self.output_passthrough is not None:
                 # Continue the process that copies the output if it has long been stopped, as the ranks wait for it.
                 self.output_passthrough.keep_awake(now)
@@ -231,7 +243,25 @@ class Viewer:
             if status["state"] in FINAL:
                 return self._end(status_json, signals)
 
+    def _look_for_join(self) -> None:
+        if self.join_listener is None or self._stopper.has_requested or not (joins := self.join_listener.poll()):
+            return
+        if self.output_passthrough is not None:
+            self.output_passthrough.keep_for_next_job()
+        raise joins
+
+    def _announce_if_separate(self, status: StatusView, folder: RunFolder) -> None:
+        has_ended_alone = status["state"] in FINAL and not read_launches(folder)
+        has_own_fault = bool(status["incidents"]) and not read_launches(folder)
+        if status["step"] or has_own_fault or has_ended_alone:
+            self._is_announcement_held = False
+            with suppress(ZrunError):  # the coordinator has gone
+                self._announce()
+            slurm_runs.complete_record(folder)
+
     def _on_status(self, status: StatusView, now: float) -> None:
+        if self._is_announcement_held and self.join_listener is not None:
+            self._announce_if_separate(status, self.join_listener.folder)
         self._stopper.update(status)
         if self.srun_task_signals is not None:
             self.srun_task_signals.update(status)

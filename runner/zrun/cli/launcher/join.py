@@ -126,7 +126,7 @@ def _serve(
             registry.register(job.id, spec.name, run_folder.root)
 
         variables = _agent_variables(private_folder, run_folder)
-        display = Display(lines, Passthrough(layout) if layout is not None else None)
+        display = Display(lines, Passthrough.start(layout) if layout is not None else None)
         agent = _start_agent(spec, ranks.node, private_folder, variables, log)
         if display.output_passthrough is not None:
             # If this command exits early, the process that prints the output stays until the agent has exited too.

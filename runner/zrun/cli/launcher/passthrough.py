@@ -36,6 +36,7 @@ _LAST_WRITES_S: Final = 2.0
 
 Killing it at once could lose output, and so turn a job that has just succeeded into a failure.
 """
+_kept: Final[list["Passthrough"]] = []
 
 
 def read_layout(options: Mapping[str, str], ranks: int, shown: frozenset[int]) -> Layout:
@@ -119,6 +120,15 @@ class Passthrough:
             env.put(env.LOG_DIR, layout.log_dir)
         else:
             env.drop(env.LOG_DIR)
+
+    @classmethod
+    def start(cls, layout: Layout) -> "Passthrough":
+        """Start a console process, unless one was kept."""
+        return _kept.pop() if _kept else cls(layout)
+
+    def keep_for_next_job(self) -> None:
+        """Have this command's next job use the process too. That job takes over a shim which is connected to it."""
+        _kept.append(self)
 
     @property
     def attached(self) -> bool:

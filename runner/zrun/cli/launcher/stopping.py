@@ -12,6 +12,7 @@ from zrun.cli.output.display import Display
 from zrun.client import slurm_record
 from zrun.client.lookup import Target, running_launch
 from zrun.client.stored import read_launches, read_spec
+from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
 from zrun.core.states import JobState
 from zrun.decisions.final_save import SaveTimes
@@ -47,6 +48,10 @@ class JobStopper:
         self._save_times: SaveTimes | None = None
         self._has_script_saved = False
         self._next_stop_file_check = 0.0
+
+    @property
+    def has_requested(self) -> bool:
+        return self._last_request is not None
 
     def update(self, status: StatusView) -> None:
         """Remember how the job saves, so that the message for a signal can say whether a save will follow."""
@@ -112,12 +117,21 @@ class JobStopper:
 
         action, options = request
         # Ctrl-C comes from the user, so Slurm is not asked for a deadline.
-        if not self.interrupt_count and (killed_in_s := slurm_job.seconds_until_kill()) is not None:
+        if (
+            not self.interrupt_count
+            and not self._leaves_slurm_to_launch()
+            and (killed_in_s := slurm_job.seconds_until_kill()) is not None
+        ):
             request = self.pending_request = (action, options | {"killed_in_s": killed_in_s})
             self.send_pending()
 
         if not is_repeated:  # the same signal may come twice
             self._announce(request, template)
+
+    def _leaves_slurm_to_launch(self) -> bool:
+        """Whether this is one of srun's many tasks, whose launch gets the signal too, and asks Slurm once for all."""
+        folder = self._target.folder
+        return folder is not None and env.is_one_of_several_tasks() and running_launch(folder) is not None
 
     def _announce(self, request: stop_requests.Request, template: str) -> None:
         """Print the template, filled in with what the request will do."""

@@ -28,6 +28,8 @@ from zrun.core import env, stdio
 from zrun.core.host import atomic_files, procfs, syscalls, trust
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.procfs import Proc
+from zrun.core.run_dir import RunFolder
+from zrun.core.task_files import join_records
 
 OUTCOME_FILE: Final = "command-status"
 """A file in the run directory of a job whose rank is the host. It gets the command's exit status after a launch."""
@@ -133,6 +135,8 @@ class Launch:
             makes a job of that process. The command gets its exit status. `is_single` is set too.
         handles_signals: The launcher has signal handlers, as torch's has. So its ranks inherit no signal as ignored.
         is_task: The launcher is srun, and this node is one of its tasks.
+        has_begun: The tasks have run their script up to its first process group.
+        command_key: If not empty, the tasks find this launch's run by it, before their script starts the next time.
 
     """
 
@@ -145,6 +149,8 @@ class Launch:
     is_stage: bool = False
     handles_signals: bool = True
     is_task: bool = False
+    has_begun: bool = False
+    command_key: str = ""
 
     @property
     def is_offered_again(self) -> bool:
@@ -182,6 +188,8 @@ class CommandFolder:
         if not (self.path / "context.json").exists():
             make_folder(self.path / "running")
             (self.path / "context.json").write_text(context.to_json())
+            if env.is_one_of_several_tasks() and _has_joined_tasks(Path(context.runs)):
+                (self.path / "may-resume-tasks").touch()  # sitecustomize.py imports nothing to find that out
 
     def context(self) -> CommandContext:
         return CommandContext.from_json(trust.read_own(self.path / "context.json").decode())
@@ -189,6 +197,9 @@ class CommandFolder:
     def started_at(self) -> float:
         """Return when the command began, by the clock that stamps files."""
         return (self.path / "context.json").stat().st_mtime
+
+    def set_started_at(self, unix_time: float) -> None:
+        os.utime(self.path / "context.json", (unix_time, unix_time))
 
     # Lists that the launches share, each in a JSON file KIND.notes
 
@@ -292,6 +303,10 @@ class CommandFolder:
         """Return the status that `request_exit` has asked for, or None. The command itself may still be running."""
         status = procfs.read_or_empty(self.path / "ended")
         return int(status) if status else None
+
+
+def _has_joined_tasks(runs_dir: Path) -> bool:
+    return any(os.path.lexists(join_records(RunFolder(run))) for run in procfs.list_or_empty(runs_dir))
 
 
 def _digest(arguments: list[str]) -> str:

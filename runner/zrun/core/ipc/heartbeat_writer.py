@@ -59,17 +59,7 @@ class HeartbeatWriter:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path = path
-        with path.open("r+b") as file:
-            self._map = mmap.mmap(file.fileno(), layout.SIZE)
-        magic, version, self.rank, self.attempt, _, _, made_at = layout.HEADER.unpack_from(self._map)
-        if magic != layout.MAGIC or version != layout.VERSION:
-            raise ValueError(f"{path} is not a heartbeat of version {layout.VERSION}")
-        # Complete the agent's header with this process's pid and start time.
-        layout.HEADER.pack_into(
-            self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made_at
-        )
-
+        self._open(path)
         self._flags: set[int] = set()
         self._put_flags()  # clear any flags from before an exec
         self.time_keeper = TimeKeeper(self._map, self.rank)
@@ -88,6 +78,26 @@ class HeartbeatWriter:
         """The number of collectives entered in each process group. `_coll_seq` counts those of all groups."""
         self._unfinished: dict[int, bytes] = {}
         """The record of each unfinished collective, oldest first."""
+
+    def _open(self, path: Path) -> None:
+        self.path = path
+        with path.open("r+b") as file:
+            self._map = mmap.mmap(file.fileno(), layout.SIZE)
+        magic, version, self.rank, self.attempt, _, _, made_at = layout.HEADER.unpack_from(self._map)
+        if magic != layout.MAGIC or version != layout.VERSION:
+            raise ValueError(f"{path} is not a heartbeat of version {layout.VERSION}")
+        # Complete the agent's header with this process's pid and start time.
+        layout.HEADER.pack_into(
+            self._map, 0, magic, version, self.rank, self.attempt, os.getpid(), read_start_time(), made_at
+        )
+
+    def move_to(self, path: Path) -> None:
+        """Continue in another block, before the first step and the first collective. Raises OSError or ValueError."""
+        status = self._map[layout.PHASE : layout.ORDER_AT]
+        self._open(path)
+        self._map[layout.PHASE : layout.ORDER_AT] = status
+        self.time_keeper.move_to(self._map, self.rank)
+        self.enter_phase(*self.phase)
 
     def raise_flag(self, flag: layout.Flag) -> None:
         self._flags.update(_bits(flag))

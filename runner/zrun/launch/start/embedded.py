@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Final
 
-from zrun.client import registry, slurm_record
+from zrun.client import registry, slurm_commands, slurm_record
 from zrun.client.lookup import is_supervised
 from zrun.client.stored import check_own
 from zrun.core import env
@@ -24,6 +24,7 @@ from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
 from zrun.core.strings.secret_references import reveal_variables
+from zrun.core.task_files import task_number_file
 from zrun.formats import other_runs
 from zrun.launch import runs, slurm_runs
 from zrun.launch.choice.records import RunChoice
@@ -79,10 +80,9 @@ def prepare_run(
         is_local: Whether the ranks run on this machine.
 
     """
-    with ExitStack() as lock:
-        lock.enter_context(runs.launch_lock(origin.runs_dir))
-
-        choice = _choose_run(origin)
+    with ExitStack() as lock, slurm_commands.Answers().in_use() as answers:
+        choice = _lock_and_choose(origin, lock, answers)
+        announce_choice(choice)
         if choice.needs_no_start:
             return None
         _check_checkpoint_dir(spec, origin, choice)
@@ -113,12 +113,36 @@ def prepare_run(
         return PreparedRun(spec, folder, choice, heading, start)
 
 
+def _lock_and_choose(origin: Origin, lock: ExitStack, answers: slurm_commands.Answers) -> RunChoice:
+    """Take the launch lock, and choose the run. To ask Slurm, which may be slow, release the lock and begin again."""
+    answers.refuses_new = True
+    task = "" if origin.resume else slurm_runs.own_task_number(origin.spec)  # `--resume=JOB` may name any task's run
+    while True:
+        lock.enter_context(runs.launch_lock(origin.runs_dir, task))
+        try:
+            _ask_for_records(origin)
+            choice = _choose_run(origin)
+        except slurm_commands.UnaskedError as query:
+            lock.close()
+            query.ask()
+        else:
+            answers.refuses_new = False
+            return choice
+
+
+def _ask_for_records(origin: Origin) -> None:
+    """Make the queries of `_record_launch` in advance, because that cannot begin again."""
+    if not slurm_runs.own_task_number(origin.spec):
+        slurm_runs.describe_enclosing_job()
+    if isinstance(origin, Command):
+        origin.find_twins()
+
+
 def _choose_run(origin: Origin) -> RunChoice:
-    """Have the origin choose a run that may be used, and tell the user of the choice."""
+    """Have the origin choose a run that may be used."""
     choice = reject_other_users_run(origin.choose(), is_asked=origin.resume is not None)
     if choice.folder is not None and not choice.needs_no_start:
         slurm_runs.check_not_stopped(choice.folder)
-    announce_choice(choice)
     return choice
 
 
@@ -175,6 +199,8 @@ def _is_only_submitted(choice: RunChoice, folder: RunFolder) -> bool:
 
 
 def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -> None:
+    if task := slurm_runs.own_task_number(spec):
+        atomic_files.write_bytes(task_number_file(folder), task.encode())  # before the other tasks can find the run
     runs.write_job(folder, spec_to_dict(spec), to_yaml(spec), slurm_job.from_env())
     if token:
         atomic_files.write_bytes(folder.token, f"{token}\n".encode(), mode=0o600)
@@ -185,7 +211,8 @@ def _record_launch(origin: Origin, folder: RunFolder, choice: RunChoice, *, is_n
     """Record the run's origin, and its Slurm allocation if any, so that a later launch can recognize the run."""
     if isinstance(origin, Command):
         origin.record(folder, unasked=choice.is_implicit_resume)
-        slurm_runs.begin(folder)
+        # Most tasks join another job. The viewer of any other completes its record.
+        slurm_runs.begin(folder, asks_slurm=not slurm_runs.own_task_number(origin.spec))
     else:
         origin.record(folder, is_new=is_new, is_submitted=choice.is_submitted)
         slurm_runs.begin(folder, origin.submission)

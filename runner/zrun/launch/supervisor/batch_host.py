@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from zrun.client.lookup import read_address
 from zrun.client.slurm_commands import describe, run
+from zrun.core import env
 from zrun.core.run_dir import RunFolder
 from zrun.formats import requeue_hold
 from zrun.launch.supervisor import slurm_job
@@ -28,7 +29,8 @@ def watch(folder: RunFolder, job: slurm_job.SlurmJob) -> None:
 
 
 def _watch(folder: RunFolder, job: slurm_job.SlurmJob) -> None:
-    pause_s = max(POLL_S, slurm_job.node_count())  # all nodes together ask slurmctld at most once a second
+    # All nodes together ask slurmctld at most once a second. Each of srun's tasks may be a node.
+    pause_s = max(POLL_S, slurm_job.node_count(), int(env.get("SLURM_STEP_NUM_TASKS") or 1))
     while True:
         time.sleep(pause_s)
         _look(folder, job)

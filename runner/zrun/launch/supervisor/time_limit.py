@@ -6,6 +6,7 @@ and its batch script expects to see the limit as it would under torchrun. The sa
 """
 
 import math
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +17,7 @@ from zrun.client.stored import read_spec
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import OWN_SAVE_REQUEST, RunFolder
 from zrun.core.strings.formatting import format_duration
+from zrun.core.task_files import task_number_file
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import JobStatus
 from zrun.launch.supervisor import slurm_job
@@ -32,8 +34,7 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     `left_s` is the time until the allocation ends. `asked_left_s` is how long before that end this attempt was last
     asked to save, or infinity if it never was. `grace_s` is the time to allow for a save until one has been measured.
     """
-    ranks = [rank for node in status["nodes"] for rank in node["ranks"]]
-    if status["state"] != "RUNNING" or not any(rank["can_save"] for rank in ranks):
+    if status["state"] != "RUNNING" or not _can_save(status):
         return math.inf
 
     attempt = status["attempts"][-1]
@@ -62,6 +63,10 @@ def seconds_until_save(status: JobStatus, left_s: float, grace_s: float, asked_l
     return max(until_lead_s, min(until_halfway_s, until_last_chance_s))
 
 
+def _can_save(status: JobStatus) -> bool:
+    return any(rank["can_save"] for node in status["nodes"] for rank in node["ranks"])
+
+
 class TimeLimitWatch:
     """The supervisor calls `look` at `due`. Each look reads the limit again, since `scontrol update` can move it."""
 
@@ -78,6 +83,9 @@ class TimeLimitWatch:
 
     def look(self) -> None:
         """Ask for a save if it is time. If Slurm does not answer, the last known end holds."""
+        if self._is_task_without_saves():
+            self.due = time.monotonic() + SLACK_S
+            return
         left_s = slurm_job.seconds_left()
         now = time.monotonic()
         wait_s = math.inf
@@ -93,6 +101,15 @@ class TimeLimitWatch:
             longest_s /= 5
         # Look more often as the end comes nearer. `abs` is needed because OverTimeLimit lets a job run past its end.
         self.due = now + max(shortest_s, min(wait_s, abs(self._end - now) / 10, longest_s))
+
+    def _is_task_without_saves(self) -> bool:
+        """Whether this is the own job of one of srun's many tasks, and has no use for the answer so far."""
+        if not os.path.lexists(task_number_file(self._folder)):
+            return False
+        job = self._folder.job
+        with suppress(ZrunError), Target(job, "", self._folder).client(timeout_s=slurm_job.URGENT_S) as client:
+            return not _can_save(decode_status(client.status(job)))
+        return True
 
     def _save_if_due(self, now: float) -> float:
         """Return the time until a save is due, or infinity after asking for it."""

@@ -63,6 +63,11 @@ class Announcer:
 
         tracker.listeners.append(self._origin.on_event)
         guard = Guard("the report of the script's saves", rank.warn)
+
+        def follow_join() -> None:
+            guard.disabled |= rank.rank != 0  # each task of srun is rank 0 until they join
+
+        rank.join_listeners.append(follow_join)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
         rank.pollers.append(rank.part(SizeTerms).poll)  # measures the pace of steps, which announcements need
         rank.pollers.append(guard.wrap(self._poll))

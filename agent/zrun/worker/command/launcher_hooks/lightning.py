@@ -105,7 +105,7 @@ def _start_again(launcher: Any, why: str) -> None:
         and name not in ("PYTHONPATH", "LD_PRELOAD")
     }
     print(f"zrun: the script runs again from its first line, because {why}", file=sys.stderr)
-    script_start.run_again(_torchrun_options(launcher), inherited, is_task=False)
+    script_start.run_again(script_start.describe_launch(_torchrun_options(launcher)), inherited)
 
 
 def _torchrun_options(launcher: Any) -> list[str]:

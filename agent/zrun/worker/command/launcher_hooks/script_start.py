@@ -56,23 +56,25 @@ def is_one_of_srun_tasks() -> bool:
     return folder is not None and folder.context().slurm_step == variables.get("SLURM_STEP_ID")
 
 
-def run_again(options: list[str], inherited: dict[str, str], *, is_task: bool) -> None:
-    """Launch the script with these options of torchrun. Its ranks also get the `inherited` variables.
+def describe_launch(options: list[str]) -> Launch:
+    """Return the launch of the script with these options of torchrun."""
+    # The script was not started by torchrun. Its ranks therefore get neither torchrun's default variables, such as
+    # OMP_NUM_THREADS, nor the reset of ignored signals that torchrun's handlers cause.
+    return Launch(
+        [*options, "--no-python", sys.executable, *recorded().arguments],
+        sys.executable,
+        no_defaults=[*TORCHRUNS_DEFAULTS],
+        handles_signals=False,
+    )
+
+
+def run_again(launch: Launch, inherited: dict[str, str]) -> None:
+    """Run the launch as a job, whose ranks also get the `inherited` variables.
 
     This process is replaced by a stand-in that only waits for that job, which also frees the script's memory.
     """
     arguments, workdir, variables = recorded()
-    command = [sys.executable, *arguments]
-    # The script was not started by torchrun. Its ranks therefore get neither torchrun's default variables, such as
-    # OMP_NUM_THREADS, nor the reset of ignored signals that torchrun's handlers cause.
-    request = Launch(
-        [*options, "--no-python", *command],
-        sys.executable,
-        no_defaults=[*TORCHRUNS_DEFAULTS],
-        handles_signals=False,
-        is_task=is_task,
-    )
-    words = stand_in.command_for(request, command)
+    words = stand_in.command_for(launch, [sys.executable, *arguments])
 
     stand_in.flush_streams()
     for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):

@@ -30,6 +30,7 @@ from zrun.cli.launcher import inherited
 from zrun.cli.launcher.allocation import code_for_slurm, default_target, fit_to_allocation, select_backend
 from zrun.cli.launcher.follow import Viewer
 from zrun.cli.launcher.passthrough import Passthrough
+from zrun.cli.launcher.task_job import JoinListener
 from zrun.cli.options import FILE, FOLDER, allow_changed_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
@@ -411,12 +412,13 @@ def _follow(
         owns_job=True,
         heading=run.heading,
         shown_ranks=options.shown_ranks,
-        output_passthrough=Passthrough(options.output_layout) if options.output_layout is not None else None,
+        output_passthrough=Passthrough.start(options.output_layout) if options.output_layout is not None else None,
         join_watch=join_watch,
         should_omit_verdict=partial(_should_omit_verdict, origin, run),
         preempt_signals=resolve_signals(preempt_signals),
         passed_signals=to_numbers(spec.torchrun.signals if spec.torchrun else ()),
         srun_task_signals=TaskSignals(backend.node) if spec.is_task else None,
+        join_listener=JoinListener(run.folder) if slurm_runs.own_task_number(spec) else None,
         asks_slurm_on_sigterm=backend.term_stops,
         as_json=options.as_json,
         detach=options.detach,

@@ -24,6 +24,7 @@ import msgspec
 from zrun.cli.commands.running import child_command, in_front, torchrun_form
 from zrun.cli.commands.running.launch import choose_runs_folder, warn_of_lost_runs
 from zrun.cli.launcher import descriptors
+from zrun.cli.launcher.task_job import TaskJoins
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, SpecError, UsageError
@@ -156,7 +157,14 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         skip_batches=options.get("skip-batches"),
         say=console.say,
     )
-    return _run_job(form, replace(request, spec=spec), command)
+    try:
+        return _run_job(form, replace(request, spec=spec), command)
+    except TaskJoins as error:
+        joins = error
+
+    from zrun.cli.joined_task import run_joined_task
+
+    return run_joined_task(joins, spec)
 
 
 def _run_job(form: Form, request: torchrun_form.Request, command: Command) -> int:

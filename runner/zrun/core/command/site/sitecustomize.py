@@ -123,6 +123,9 @@ def _watch():
     # `dispatched` announces such a process, which is to run as a job too.
     if is_launcher or os.path.exists(os.path.join(command_folder, "dispatched")):
         _call("at_start", words)  # runs the launch as a job
+    has_script = sys.argv[0] not in ("", "-", "-c")
+    if has_script and os.path.exists(os.path.join(command_folder, "may-resume-tasks")):
+        _call("resume_tasks", workdir)  # runs the program as a rank, if srun's tasks have joined in it before
     if not is_launcher and _is_stage(words):
         _call("run_as_stage")  # runs the whole program as a job
 

@@ -1,9 +1,7 @@
 """Has the members of a script's first process group agree on whether they are tasks of one srun step, and so one job.
 
-In `srun -n 4 zrun python train.py`, each of the four tasks begins as a job of its own, because nobody can tell whether
-it will join the others. To become one job, they all run their script again. A member that did so alone would leave the
-others waiting forever. So they vote in the group's store, before they connect to each other. The first decision that is
-stored there holds for all.
+A member that left for the joined job alone would have the others wait forever. So they vote in the group's store,
+before they connect to each other. The first decision that is stored there holds for all.
 """
 
 import json
@@ -39,7 +37,10 @@ class Task:
         runs: The parent of its run directories.
         own_folder: A folder that the others see too, if they share its file system.
         has_token: The user has set a token, so the nodes need no shared folder.
-        objection: The decision that it demands, or "" if it can run its script again.
+        objection: The decision that it demands, or "" if it can join.
+        obstacle: Why it must start its script again in order to join, or "".
+        command_key: Identifies its command in a later allocation, or is "" if the tasks cannot meet there unaided.
+        port: A free port. Rank 0's is where the nodes of the joined job meet.
 
     """
 
@@ -50,6 +51,9 @@ class Task:
     own_folder: str
     has_token: bool
     objection: str
+    obstacle: str = ""
+    command_key: str = ""
+    port: int = 0
 
 
 class Vote:
@@ -61,6 +65,8 @@ class Vote:
 
         first       rank 0's Task, as JSON
         task-N      the number of members whose SLURM_PROCID is N; more than 1 means that a task has started others
+        obstacle    why the members must start again, if any of them must
+        unlike      exists if a member has another `command_key` than rank 0, or does not see its files
         ready       the number of members without an objection
         decision    the outcome, which is written once
         left        the number of members that have read the decision JOIN
@@ -72,6 +78,11 @@ class Vote:
         self._size = size
         self._deadline = time.monotonic() + (_OTHERS_WAIT_S if rank else _FIRST_WAITS_S)
 
+        # After JOIN, these three are equal in all members. They have the meanings that they have in a Task.
+        self.obstacle = ""
+        self.command_key = ""
+        self.port = 0
+
     def take_part(self, task: Task) -> str:
         """Return the decision. After JOIN, no member needs the store any more."""
         if task.objection:
@@ -81,12 +92,13 @@ class Vote:
             self._store.set(f"{_PREFIX}first", json.dumps(asdict(task)))
         self._wait_until(lambda: self._has("first") or self._has("decision"))
         if self._has("first"):
-            self._cast(task, Task(**json.loads(self._store.get(f"{_PREFIX}first"))))
+            self._cast(task, self._read_first())
 
         self._wait_until(lambda: self._has("decision"))
         # Normally this only reads the decision. The text becomes the decision if the wait has timed out.
         decision = self._decide("some members of their group are late, or have no zrun in front of them")
         if decision == JOIN:
+            self._read_terms()
             self._leave()
         return decision
 
@@ -94,6 +106,11 @@ class Vote:
         """Object if this member cannot form one job with rank 0, which is `first`. Otherwise count it as ready."""
         # Equal paths may be on different local disks, so rank 0's folder must also be visible from here.
         shares_runs = task.runs == first.runs and Path(first.own_folder).exists()
+        if task.obstacle:
+            self._store.set(f"{_PREFIX}obstacle", task.obstacle)
+        if task.command_key != first.command_key or not shares_runs:
+            self._add("unlike", 1)
+
         if task.step != first.step:
             self._decide("they belong to several steps")
         elif self._add(f"task-{task.number}", 1) > 1:
@@ -104,6 +121,17 @@ class Vote:
             self._decide(f"they share neither {first.runs} nor a ZRUN_TOKEN")
         elif self._add("ready", 1) == self._size:
             self._decide(JOIN)
+
+    def _read_first(self) -> Task:
+        return Task(**json.loads(self._store.get(f"{_PREFIX}first")))
+
+    def _read_terms(self) -> None:
+        first = self._read_first()
+        self.port = first.port
+        if self._has("obstacle"):
+            self.obstacle = self._store.get(f"{_PREFIX}obstacle").decode()
+        if not self._has("unlike"):
+            self.command_key = first.command_key
 
     def _leave(self) -> None:
         """Sign off. Rank 0 waits until all members have done so, because the store ends with its process."""
