@@ -101,6 +101,11 @@ class RunFolder:
         return self.root / "data.json"
 
     @property
+    def seed_file(self) -> Path:
+        """The seed that a Session has taken from its script, unless that is 0. It is written by rank 0."""
+        return self.root / "seed.json"
+
+    @property
     def events(self) -> Path:
         return self.root / "events.jsonl"
 

@@ -34,7 +34,7 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
     spec = spec_from_dict(read_json(run.spec_json))
     left_out = sorted({*facts.skip, *skip})
     # For a stream, `ended` has the length of each finished epoch.
-    request = {"batch": batch, "ended": facts.ended, "debug": debug}
+    request = {"batch": batch, "ended": facts.ended, "debug": debug, "seed": read_json(run.seed_file).get("seed", 0)}
     command = [python_of(spec), "-m", "zrun.worker", *spec.worker_arguments]
     try:
         process = subprocess.run(

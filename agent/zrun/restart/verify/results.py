@@ -27,6 +27,9 @@ class Risk(StrEnum):
     LEARNING_RATE_DIFFERS = "learning-rate-differs"
     OPTIMIZER_DIFFERS = "optimizer-differs"
     WEIGHTS_DIFFER = "weights-differ"
+    VARIABLE_NOT_SAVED = "variable-not-saved"
+    COUNTER_NOT_RESTORED = "counter-not-restored"
+    BACKWARD_LOSS_DIFFERS = "backward-loss-differs"
 
 
 _OF_OWN_RESUME: Final = (
@@ -38,6 +41,7 @@ _OF_OWN_RESUME: Final = (
     Risk.WEIGHTS_DIFFER,
 )
 """What a script can get wrong when it loads its own checkpoint. A resume from zrun's state restores all of these."""
+_LOSS_HINT: Final = "something that affects the loss was not restored: pass it to Session or keep it in run.state"
 _HINTS: Final = {
     Risk.STATE_NOT_SAVED: (
         "keep it in a buffer, or in the state_dict() and load_state_dict() of an object passed to Session; "
@@ -54,7 +58,7 @@ _HINTS: Final = {
         "draw each batch at the top of its own step, not ahead of it, and derive it only from the step number and "
         "saved state"
     ),
-    Risk.LOSS_DIFFERS: "something that affects the loss was not restored: pass it to Session or keep it in run.state",
+    Risk.LOSS_DIFFERS: _LOSS_HINT,
     Risk.GENERATORS_DIFFER: (
         "The training is still valid unless they choose its data. For an exact resume, save and load the states of "
         "the random generators, or seed them in each step."
@@ -64,6 +68,12 @@ _HINTS: Final = {
         "Save the state_dict() of each optimizer and scheduler, and load it after creating them all."
     ),
     Risk.WEIGHTS_DIFFER: "Check that the script loads every weight, unless it resumes from an average on purpose.",
+    Risk.VARIABLE_NOT_SAVED: "pass it to Session, under a keyword of your own",
+    Risk.COUNTER_NOT_RESTORED: (
+        "set it from run.updates or run.step inside the loop, or keep it in run.state; "
+        "if it may begin again, exempt it with --set checkpoint.transient=NAME"
+    ),
+    Risk.BACKWARD_LOSS_DIFFERS: _LOSS_HINT,
 }
 
 

@@ -11,17 +11,20 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from zrun.core.diagnosis.risks import ONLY_REPORTED
 from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify.loop_measures import measure_grad_scaler
+from zrun.restart.verify.repeated_steps import STEPS
 from zrun.restart.verify.results import FoundRisk
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.inputs import Inputs
-from zrun.state.audit.session_steps import SessionSteps
+from zrun.state.audit.session_steps import BACKWARD_LOSSES, SessionSteps
 from zrun.state.components.train_state import TrainState
 from zrun.watch.guard import Guard
 from zrun.watch.objects.digests import sampled_digest
+from zrun.watch.pytorch.backward_loss import listen_for_losses
 from zrun.watch.rank.context import RankContext
 
 _FIRST_STEPS: Final = 32
@@ -30,7 +33,7 @@ _MEASURE_EVERY_S: Final = 1.0
 
 
 class StepMeasurements:
-    """For each step, call `step_begun`, `reported` if the script reports metrics, and `step_done`.
+    """For each step, call `step_begun`, `reported` if the script reports metrics, `step_computed` and `step_done`.
 
     `step` is the one that this attempt has resumed from. `add_risk` gets each difference from the previous attempt.
     """
@@ -63,6 +66,8 @@ class StepMeasurements:
         )
         self._reported_step = step
         """The latest step whose loss was recorded."""
+        self._backward_names: list[str] = []
+        """The names that are left for the losses of this step's backward passes."""
 
         # `Inputs` samples the arguments of a step's first forward pass. Modules that are only extra state are left out.
         models = [model for name, model in train_state.models.items() if not name.startswith("extra:")]
@@ -91,6 +96,8 @@ class StepMeasurements:
             if self._train_state.loader is not None:
                 self._recorder.add(step, {Part.SAMPLES: {"batch": sampled_digest(batch)}})
             self._inputs.step_begun(step)
+            self._backward_names = list(BACKWARD_LOSSES)
+            listen_for_losses(self._record_backward)
         elif self._train_state.loader is None and not self._on_device:
             # Without zrun's Loader, nothing else checks the script's data, and a CPU job can resume at any step. So
             # the model's input is measured in all other steps too.
@@ -105,6 +112,15 @@ class StepMeasurements:
             with self._guard:
                 self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
 
+    def step_computed(self, step: int, new_updates: int) -> None:
+        """Stop recording losses. `new_updates` counts those since the resume."""
+        if step == self._measured_steps[-1]:
+            listen_for_losses(None)
+        if new_updates < STEPS:
+            self._repeats.last_backward_step = step + 1
+        if step == self._resumed_step + 1 and self._resumed_step and step in self._repeats.records:
+            self._guard.wrap(self._recorder.flush)(wait=True)
+
     def step_done(self, step: int) -> None:
         """End the step. If it is measured, record the learning rates and the loss scaler."""
         self._inputs.step_done()
@@ -117,16 +133,21 @@ class StepMeasurements:
                 self._recorder.add(step, {Part.SCALER: scaler})
 
     def close(self) -> None:
+        listen_for_losses(None)
         self._inputs.detach()
         self._recorder.close()
+
+    def _record_backward(self, loss: object) -> None:
+        if self._backward_names:
+            self._recorder.add(self._measured_steps[-1], {Part.LOSSES: {self._backward_names.pop(0): loss}})
 
     def _record_input(self, step: int, value: object) -> None:
         self._recorder.add(step, {Part.SAMPLES: {"input": value}})
 
     def _compare(self, measured: StepRecord) -> None:
-        """Compare a measurement with the previous attempt's. A risk is queued, and an agreement is reported at once."""
+        """Compare a measurement with the previous attempt's. A risk that may raise is queued."""
         for finding in self._repeats.compare_values(measured):
-            if isinstance(finding, FoundRisk):
+            if isinstance(finding, FoundRisk) and finding.risk not in ONLY_REPORTED:
                 self._add_risk(finding)
             else:
                 finding.report(self._context)

@@ -5,10 +5,11 @@ The audit warns early that a resume would not be exact. It looks for:
 - state that changes but is not saved, by a *scan* of the script's attributes;
 - state that cannot be saved, by a trial *capture*, which lists the state as a snapshot or checkpoint would;
 - optimizers that the Session does not know;
+- averages and counters in the loop's variables (variables/);
 - ranks that disagree about the data;
 - steps that differ when they are repeated after a resume (measurements.py).
 
-For each step, the loop calls `step_begun`, `reported` if the script reports metrics, and `step_done`.
+For each step, the loop calls `step_begun`, `reported` if the script reports metrics, `step_computed` and `step_done`.
 """
 
 from collections.abc import Mapping
@@ -17,9 +18,11 @@ from typing import Any, Final
 from zrun.core.errors import CheckpointError
 from zrun.restart.models.byte_view import dense, dtype_name
 from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.changes import Changes
 from zrun.state.audit.measurements import StepMeasurements
 from zrun.state.audit.unregistered import Unregistered
+from zrun.state.audit.variables.audit import VariableAudit
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.loader import Loader
 from zrun.state.tensors.values import encode
@@ -40,14 +43,25 @@ _TRIAL_CAPTURES: Final = (1, 8, 64)
 class Audit:
     """Runs the checks as the loop reports its steps. Each has a guard, which disables it if it fails.
 
-    Every rank creates it when the loop begins, after the restore. That is collective, as is `step_done`. Risks are
-    reported between steps, so `checkpoint.strict` never raises inside the script's own code.
+    Every rank creates it when the loop begins, after the restore. `step` and `updates` are the restored counts.
+    `step_done` is collective. Risks are reported between steps, so `checkpoint.strict` never raises inside the script's
+    own code.
     """
 
-    def __init__(self, context: RankContext, train_state: TrainState, rank: int, world_size: int, step: int) -> None:
+    def __init__(
+        self,
+        context: RankContext,
+        train_state: TrainState,
+        ranks: Consensus,
+        step: int,
+        variables: VariableAudit,
+        updates: int,
+    ) -> None:
         self._context = context
         self._train_state = train_state
         self._resumed_step = step
+        self._resumed_updates = updates
+        self._variables = variables
         self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.inexact_resume_reasons()]
 
         self._state_guard = Guard("the audit of unsaved state", context.warn)
@@ -65,18 +79,29 @@ class Audit:
 
         # zrun's own order is the same on all ranks. A user's stream or sampler may not be, so the ranks compare it.
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
-        self._consensus = Consensus(rank, world_size) if ordered_by_user and world_size > 1 else None
+        self._consensus = ranks if ordered_by_user and ranks.world_size > 1 else None
 
         # Each snapshot and checkpoint causes a scan.
-        train_state.on_capture = self._state_guard.wrap(self._scan)
+        train_state.on_capture = self._state_captured
 
     def step_begun(self, step: int, batch: Any) -> None:
         """Measure the `batch` that the script is about to receive, and report pending risks."""
+        if step == self._resumed_step + 1:
+            self._variables.begin()
         if not self._repeat_guard.disabled:
             with self._repeat_guard:
                 self._measurements.step_begun(step, batch, self._steps_since_scan)
         if self._risks:
             self._report_risks()
+
+    def step_computed(self, step: int, updates: int) -> None:
+        """Call it when the script's body of a step has run, with the number of `updates` in the whole run."""
+        new_updates = updates - self._resumed_updates
+        if step == self._resumed_step + 1 and not new_updates:
+            # The step has only accumulated gradients. Otherwise, its update has caused this check.
+            verifier_of(self._context).check_restored(after_hooks=False)
+        self._measurements.step_computed(step, new_updates)
+        self._variables.step_computed(has_updated=new_updates > 0)
 
     def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
         """Run the checks that are due. Call it before the step is saved."""
@@ -107,6 +132,7 @@ class Audit:
         if self._optimizer_check is not None:
             self._optimizer_check.close()
         self._measurements.close()
+        self._variables.flush()
         could_mask_error = failed and self._context.settings.strict  # under `checkpoint.strict`, a report raises
         if not could_mask_error:
             self._report_risks()
@@ -114,6 +140,10 @@ class Audit:
     def _report_risks(self) -> None:
         while self._risks:
             self._risks.pop(0).report(self._context)
+
+    def _state_captured(self, values: Mapping[str, Any], omitted: list[str]) -> None:
+        self._state_guard.wrap(self._scan)(values, omitted)
+        self._variables.scan()
 
     def _scan(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         """Scan for unsaved changes.
@@ -157,4 +187,4 @@ class NoAudit:
 
     def close(self, *_: object, **__: object) -> None: ...
 
-    step_begun = reported = step_done = close
+    step_begun = reported = step_computed = step_done = close

@@ -4,12 +4,14 @@ from typing import Final
 
 from torch.utils.data import IterableDataset
 
-from zrun.formats.step_records import Part, StepComparison, StepRecord
-from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STATE_TOLERANCE, RepeatedSteps
+from zrun.formats.step_records import Part, StepComparison, StepRecord, compare
+from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STATE_TOLERANCE, STEPS, RepeatedSteps
 from zrun.restart.verify.results import FoundRisk, Result, Risk, stream_differs
 from zrun.state.components.train_state import DataSource
 from zrun.watch.rank.context import RankContext
 
+BACKWARD_LOSSES: Final = ("backward 1", "backward 2")
+"""The names of the losses of a step's first backward passes. A GAN has two."""
 _RISKS: Final = {
     "batch": (Risk.BATCH_DIFFERS, "the batch"),
     "input": (Risk.BATCH_DIFFERS, "the batch passed to the model"),
@@ -47,6 +49,22 @@ class SessionSteps(RepeatedSteps):
         is_stream = isinstance(dataset, IterableDataset) or getattr(loader, "kind", "") == "stream"
         self.stream = dataset if is_stream else None
         """The dataset if it is read as a stream, and otherwise None."""
+        self.last_backward_step = resumed + 1
+        """The last step in which BACKWARD_LOSSES are compared. Rounding differences grow with each update."""
+        self._compares_backward = resumed > 0
+
+    def compare_values(self, now: StepRecord) -> list[Result]:
+        if now.parts.get(Part.LOSSES, {}).keys().isdisjoint(BACKWARD_LOSSES):
+            return super().compare_values(now)
+
+        before = self.records.get(now.step)
+        if before is None or not self._compares_backward or now.step > self.last_backward_step:
+            return []
+        is_reported = "loss" in before.parts.get(Part.LOSSES, {}) and now.step <= self._resumed_step + STEPS
+        if is_reported or not compare(before, now, self.tolerances).changes:
+            return []
+        self._compares_backward = False
+        return [FoundRisk(Risk.BACKWARD_LOSS_DIFFERS, f"the loss in step {now.step} differs from the previous attempt")]
 
     def judge(self, comparison: StepComparison) -> Result | None:
         """Return the risk for the first value that differs, or else whether the step confirms the resume."""

@@ -1,10 +1,13 @@
 """Data classes for training progress and for the results of saves and restores."""
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.storage.path import StoragePath
+
+SESSION_KEY: Final = "session/record"
+"""Where a save has `Progress.session`. Earlier releases ignore a key with a slash that they do not know."""
 
 
 @dataclass(slots=True)
@@ -20,6 +23,8 @@ class Progress:
     """The ids of the batches that the job skips."""
     strategy: str = ""
     """How the model is distributed, such as "ddp" or "fsdp"."""
+    session: dict[str, Any] = field(default_factory=dict)
+    """Since 0.8.0, a Session's `seed` from its script, its `updates`, and the audit's record of its `variables`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,7 +72,7 @@ class RngState:
     """Saves and restores this rank's generators. `seed` and `rank` reseed them if the world size has changed."""
 
     def __init__(self, seed: int, rank: int) -> None:
-        self._seed = seed
+        self.seed = seed
         self.rank = rank
 
     def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
@@ -85,7 +85,7 @@ class RngState:
             return ["the checkpoint has no RNG state (it was not saved with rng: stream), so none is restored"]
         if not source.same_world:
             # Reusing another rank's state would repeat its random numbers.
-            seed_step(self._seed, self.rank, source.manifest.step + 1)
+            seed_step(self.seed, self.rank, source.manifest.step + 1)
             saved_by = f"the RNG states belong to the {source.manifest.world_size} ranks that saved them"
             return [f"{saved_by}: each rank is reseeded from (seed, rank, step)"]
         return apply(decode(saved, source.read_whole_tensor))

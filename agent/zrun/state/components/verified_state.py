@@ -9,7 +9,7 @@ import torch
 
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError, message_of
-from zrun.state.components.progress import Progress
+from zrun.state.components.progress import SESSION_KEY, Progress
 from zrun.state.components.replicas import Comparison, Replicas
 from zrun.state.components.train_state import TrainState
 from zrun.state.tensors.collector import collector_paused
@@ -57,6 +57,8 @@ def capture(
     try:
         shards, values = train_state.flatten()
         values["progress"] = encode_progress(progress)
+        if progress.session:
+            values[SESSION_KEY] = encode(progress.session, SESSION_KEY)
     except ResumeRiskError:
         raise
     except CheckpointError as error:

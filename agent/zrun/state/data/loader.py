@@ -62,7 +62,7 @@ class Loader:
             data.
         global_batch: The number of samples per step, over all ranks.
         micro_batch: The maximum number of samples per forward pass on one rank. See `Session.micro`.
-        seed: The seed for shuffling and augmentation. Defaults to the job's seed.
+        seed: The seed for shuffling and augmentation. Defaults to the job's seed, or else to the script's.
         shuffle: Whether to reshuffle the samples, or the shards, in each epoch. Defaults to True, except with a sampler
             or a stream, which define their own order.
         drop_last: Whether to drop an epoch's last batch if it is incomplete.
@@ -105,7 +105,7 @@ class Loader:
         self._user_dataset = dataset
         self._sampler = sampler
         self._epochs = epochs
-        # Without an argument, `attach` sets `_seed` to the job's seed.
+        # Without an argument, `attach` sets `_seed` to the run's seed.
         self._seed = self._seed_argument = seed
         self._collate = options.pop("collate_fn", None) or default_collate
         self._options = options

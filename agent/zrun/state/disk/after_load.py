@@ -9,7 +9,7 @@ from zrun.formats.checkpoint.manifest import (
     Manifest,
     without_rank,
 )
-from zrun.state.components.progress import Progress
+from zrun.state.components.progress import SESSION_KEY, Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.tensors.rank_values import RANKS
 from zrun.state.tensors.reader import CheckpointReader, FrozenMissingError
@@ -28,7 +28,15 @@ _NAMES_FOR_USER: Final = {
     "extra:fit-tensors": "attributes of the module or its callbacks",
 }
 """How a warning words the keys of zrun's own parts of the state."""
-_UNREPORTED_PREFIXES: Final = ("rng/", "hook/", "arrival/", "extra:trainer-data", "extra:fit-data", "extra:fit-hooks")
+_UNREPORTED_PREFIXES: Final = (
+    "rng/",
+    "hook/",
+    "arrival/",
+    "extra:trainer-data",
+    "extra:fit-data",
+    "extra:fit-hooks",
+    SESSION_KEY,
+)
 """Keys omitted from the warning about per-rank values: rank 0's copy is either never used or always used."""
 
 
@@ -99,6 +107,7 @@ def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:
         run_state=saved["run_state"],
         quarantined=saved["quarantined"],
         strategy=manifest.strategy,
+        session=decode(source.values.get(SESSION_KEY, {}), source.read_whole_tensor),
     )
 
 

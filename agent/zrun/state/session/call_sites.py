@@ -28,9 +28,9 @@ def only_iterates_batches(site: CallSite) -> bool:
     return bool(uses) and all(_is_iterated(use, parents) for use in uses)
 
 
-def only_tests_batch_index(site: CallSite) -> bool:
-    """Whether `run.batch_index` is merely a condition, as in `if run.batch_index == 0`."""
-    uses, _ = _uses(site, "batch_index")
+def only_tests(site: CallSite, attribute: str) -> bool:
+    """Whether the attribute is merely a condition, as in `if run.batch_index == 0`."""
+    uses, _ = _uses(site, attribute)
     return bool(uses) and all(isinstance(use, ast.Compare | ast.If | ast.UnaryOp | ast.BoolOp) for use in uses)
 
 

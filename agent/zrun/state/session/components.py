@@ -23,6 +23,8 @@ class Components:
     extras: dict[str, Any]
     mesh: Any
     feeder: Feeder
+    creator: str
+    """The name of the module that has created the Session."""
 
     def train_state(self, streams: RngState | None) -> TrainState:
         """Return all that a save must contain. `streams` saves the random generators, if those are to be saved."""

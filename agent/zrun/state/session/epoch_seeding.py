@@ -12,6 +12,7 @@ import torch
 
 from zrun.state.components import rng
 from zrun.state.data.seeding import GlobalSeeds, current_seeds, sample_seed
+from zrun.state.session.run_seed import RunSeed
 from zrun.watch.objects.global_states import GlobalStates, current_states
 from zrun.watch.rank.context import RankContext
 
@@ -41,7 +42,7 @@ class EpochSeeding:
 
     def read_seeds(self, epoch: int, data_parallel_rank: int) -> Callable[[int], int]:
         """Return a function that gives the seed for reading the batch at each position of the epoch."""
-        replica_seed = sample_seed(self._context.settings.seed, -1, data_parallel_rank)
+        replica_seed = sample_seed(self._context.part(RunSeed).value, -1, data_parallel_rank)
         return partial(sample_seed, replica_seed, epoch)
 
     def order_seeds(self, epoch: int) -> GlobalSeeds:

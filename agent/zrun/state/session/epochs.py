@@ -10,12 +10,13 @@ After each step, `complete_step` counts it, and `end_step` is the safe point at 
 last step, `end_step` comes only after the rest of the outer body, so that a save includes the effects of that code.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from types import FrameType
 from typing import Any
 
 from zrun.core.errors import UsageError
 from zrun.core.ipc.heartbeat import Phase
+from zrun.state.session.call_sites import call_site
 from zrun.state.session.loop import END_OF_DATA, Loop, Stage
 from zrun.state.session.resumed_epoch import RepeatedPrologue, ResumedCount, check_enumerate
 
@@ -28,7 +29,7 @@ class EpochLoop:
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        self._batches: Iterator[Any] | None = None
+        self._batches: Generator[Any, None, None] | None = None
         """What `batches` will return in the current epoch."""
         self._must_exit_loop = False
         """Whether `epochs` has entered the Loop, and so has to exit it."""
@@ -58,7 +59,7 @@ class EpochLoop:
             raise
         self._leave(None)
 
-    def batches(self, caller: FrameType) -> Iterator[Any]:
+    def batches(self, caller: FrameType) -> "Batches":
         batches = self._batches
         self._batches = None
         if batches is None:
@@ -66,7 +67,10 @@ class EpochLoop:
         check_enumerate(self._loop.context, caller)
         self.count.batches_call = caller.f_code.co_filename, caller.f_lineno
         length = self._loop.feeder.length
-        return batches if length is None else SizedBatches(batches, length)
+        start = self._loop.feeder.position[1]
+        return (
+            Batches(batches, start, self.count) if length is None else SizedBatches(batches, start, self.count, length)
+        )
 
     def _run_epochs(self, numbers: range) -> Iterator[int]:
         loop = self._loop
@@ -119,7 +123,7 @@ class EpochLoop:
         if loop.step > step_before_epoch and not loop.in_step and loop.stage is Stage.LOOPING:
             loop.feeder.end_epoch(epoch, loop.step)
 
-    def _run_batches(self, epoch: int, repeated: RepeatedPrologue | None) -> Iterator[Any]:
+    def _run_batches(self, epoch: int, repeated: RepeatedPrologue | None) -> Generator[Any, None, None]:
         loop = self._loop
         context = self._loop.context
         try:
@@ -155,18 +159,36 @@ class EpochLoop:
             self._loop.exit(error)
 
 
-class SizedBatches:
-    """Batches whose length is that of the whole epoch, even after a resume, because schedules are computed from it."""
+class Batches:
+    """The remaining batches of an epoch."""
 
-    def __init__(self, batches: Iterator[Any], length: int) -> None:
+    def __init__(self, batches: Generator[Any, None, None], start: int, count: ResumedCount) -> None:
         self._batches = batches
-        self._length = length
+        self._start = start
+        self._count = count
+
+    @property
+    def start(self) -> int:
+        """The position of the first of them in the epoch. It is 0 unless the epoch is resumed."""
+        self._count.start_reads.add(call_site())
+        return self._start
+
+    def close(self) -> None:
+        self._batches.close()
 
     def __iter__(self) -> Iterator[Any]:
         return self._batches
 
     def __next__(self) -> Any:
         return next(self._batches)
+
+
+class SizedBatches(Batches):
+    """Batches whose length is that of the whole epoch, even after a resume, because schedules are computed from it."""
+
+    def __init__(self, batches: Generator[Any, None, None], start: int, count: ResumedCount, length: int) -> None:
+        super().__init__(batches, start, count)
+        self._length = length
 
     def __len__(self) -> int:
         return self._length

@@ -25,6 +25,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.data.loader import Loader
 from zrun.state.data.shares import Share
 from zrun.state.session.feeder import Feeder
+from zrun.state.session.run_seed import RunSeed
 from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.mesh import DataParallel
@@ -50,7 +51,7 @@ class LoaderFeeder(Feeder):
         loader = self.loader
         self._rank = rank
         self._script_seed = torch.initial_seed()
-        loader.attach(replica.rank, replica.size, self._context.settings.seed)
+        loader.attach(replica.rank, replica.size, self._context.part(RunSeed).value)
         if self._rank == 0:
             for remark in loader.remarks():
                 self._context.warn(remark)

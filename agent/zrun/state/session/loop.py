@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import IntEnum
+from functools import partial
 from typing import Any, Final
 
 from zrun.core.batches.batch_id import BatchId
@@ -23,7 +24,9 @@ from zrun.formats.metrics.losses import LOSS
 from zrun.restart.losses import LossMonitor, NoLossMonitor
 from zrun.restart.resume.settings import of_groups
 from zrun.restart.script_saves.hooks import session_begins
+from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.session import Audit, NoAudit
+from zrun.state.audit.variables.audit import VariableAudit
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import SAMPLER
@@ -33,9 +36,12 @@ from zrun.state.saves.state_saver import StateSaver
 from zrun.state.session import optimizer_settings
 from zrun.state.session.components import Components
 from zrun.state.session.feeder import Feeder
+from zrun.state.session.run_seed import RunSeed
 from zrun.state.session.run_state import RunState
+from zrun.state.session.updates import Updates
 from zrun.watch.errors import report
 from zrun.watch.objects.indices import describe_indices
+from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.device_steps import DeviceSteps
 from zrun.watch.rank.groups import ensure_group
@@ -74,7 +80,13 @@ class Loop:
 
         self.run_state = RunState(context)
         """Holds `run.state`, the values that the script wants saved."""
+        self.updates = Updates(context)
         self.saver = StateSaver(context, self)
+        self._seed = context.part(RunSeed)
+        self._previewed: Progress | None = None
+        """The state that the job is expected to resume from."""
+        self._variables: dict[str, Any] = {}
+        """The audit's record of the script's variables. It refreshes this dict while a save captures the state."""
 
         # These three do nothing until `start` replaces them.
         self.feeder = Feeder(context)
@@ -106,8 +118,10 @@ class Loop:
         self._preview()
 
     def _preview(self) -> None:
-        """Let the script read the saved `run.state` before the restore."""
-        self.run_state.preload_values(self.saver.checkpoints.preview())
+        """Let the script read the saved `run.state` and `run.updates` before the restore."""
+        self._previewed = self.saver.checkpoints.preview()
+        self.run_state.preload_values(self._previewed)
+        self.updates.preload(self._previewed)
 
     def require_unused(self, method: str) -> None:
         if self.stage >= Stage.LOOPING:
@@ -126,6 +140,10 @@ class Loop:
         if context.first_steps is not None:
             context.first_steps.parallelism = inspect_model(components.model, components.optimizer, self._world_size)
 
+        self._ranks = Consensus(self.rank, self._world_size)
+        self._choose_seed()
+        self._rng.seed = self._seed.value
+
         # The fingerprint has the settings that a resume compares with those of the saved state.
         fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
         fingerprint |= self._attach_data(epoch_loop=epochs is not None)
@@ -143,6 +161,9 @@ class Loop:
         # After a resume with another global batch size, the same data takes more or fewer steps.
         if context.heartbeat is not None and planned_steps is not None:
             context.heartbeat.set_total(planned_steps + self.feeder.added_steps)
+
+    def _choose_seed(self) -> None:
+        self._seed.choose(self._ranks, self._previewed)
 
     def _attach_data(self, *, epoch_loop: bool) -> dict[str, Any]:
         """Tell the feeder which part of the data this rank reads. Return the data's part of the fingerprint."""
@@ -178,6 +199,10 @@ class Loop:
             context.data_position_unknown = self.feeder.source is None and restored.step > 0
         self.run_state.restore(restored)
         self.feeder.seek(restored)
+        self.updates.start(self.train_state, restored, self._ranks)
+        if restored is not None:
+            self._variables = restored.session.get("variables", {})
+            restored.session = self.progress().session  # an import has none, and may be saved at once
         self.saver.save_initial(restored)
         self._prepare_steps(restored, settings.sync_steps)
 
@@ -186,7 +211,17 @@ class Loop:
         context = self.context
         # `has_restored` is false only without a checkpoint directory. Nothing is saved then, so nothing is audited.
         if self.training.has_restored:
-            self._audit = Audit(context, self.train_state, self.rank, self._world_size, self.step)
+            continues_epoch = self.feeder.position[1] > 0 and not verifier_of(context).has_other_steps
+            variables = VariableAudit(
+                context,
+                self.train_state,
+                partial(getattr, self.run_state, "values"),  # the script may replace that dict
+                self._variables,
+                creator=self.components.creator,
+                continues_epoch=continues_epoch,
+            )
+            self._variables = variables.record
+            self._audit = Audit(context, self.train_state, self._ranks, self.step, variables, self.updates.count)
         self.saver.start_snapshots(restored)
         self.saver.after_snapshot = self._audit_step
 
@@ -244,13 +279,14 @@ class Loop:
             return batch
 
         if context.settings.rng != "stream":
-            rng.seed_step(context.settings.seed, self._rng.rank, step)
+            rng.seed_step(self._rng.seed, self._rng.rank, step)
         if context.device_steps is not None:
             context.device_steps.begin_step(step)
             # After a GPU error, a retry synchronizes the suspect steps, to find the batch that causes it.
             if context.device_steps.locates_errors(step):
                 self._data.announce_synchronized(step)
         self.in_step = True
+        self.updates.begin_step()
         self._audit.step_begun(step, batch)
         return batch
 
@@ -299,6 +335,8 @@ class Loop:
         # Wait for the device only if the loss monitor or a drill's trace needs this step's metrics now.
         self._reports.flush(wait=self._losses.active or self.context.drill_tracer is not None)
         self._losses.check(self.step)
+        # The line that says whether a resume is verified follows the first counted step, so its checks come before.
+        self._audit.step_computed(self.step, self.updates.count)
         self.training.count_step(self.step)
 
     def _audit_step(self) -> None:
@@ -309,7 +347,11 @@ class Loop:
 
     def progress(self) -> Progress:
         return Progress(
-            self.step, batch=self.batch_id, run_state=dict(self.run_state.values), quarantined=[*self.feeder.skipped]
+            self.step,
+            batch=self.batch_id,
+            run_state=dict(self.run_state.values),
+            quarantined=[*self.feeder.skipped],
+            session={"seed": self._seed.of_script, "updates": self.updates.count, "variables": self._variables},
         )
 
     def cursor_later(self) -> Callable[[], DataCursor]:
@@ -361,12 +403,14 @@ class Loop:
         """Stop reading and saving steps, because the script has left the loop for any reason."""
         self.stage = Stage.LEFT
         self.training.remove_saver(self.saver)
+        self.updates.close()
         self.feeder.close()
 
     def exit(self, error: BaseException | None) -> None:
         """End the `with` block: report the script's `error`, or else finish the saves and reports."""
         context = self.context
         saver = self.saver
+        self.updates.close()
         self.training.remove_saver(self.saver)
 
         if error is not None and report.is_failure(error):

@@ -28,11 +28,15 @@ class ReplayLoop(Loop):
         batch   the batch's id, which contains its *ordinal*: its number in the whole run, from 1
         ended   the lengths of a stream's completed epochs, which are needed to locate an ordinal
         debug   whether to enter pdb in the body of the script's loop
+        seed    the seed that the run has taken from its script
     """
 
     def _preview(self) -> None:
         """Read the request. Loop calls this early on to look at the saved state, which a replay does not use."""
         self._request = json.loads(env.get(env.REPLAY))
+
+    def _choose_seed(self) -> None:
+        self._seed.of_script = self._request.get("seed", 0)
 
     def _resume(self, *_: Any) -> None:
         """Seek to the batch. Exits the script if the id is wrong."""
@@ -52,6 +56,7 @@ class ReplayLoop(Loop):
             )
         # Skipped batches take no step. If batch 3 was skipped, 8 steps are complete before batch 10.
         self.step = batch.ordinal - 1 - skipped_before(batch.ordinal, skipped_batches)
+        self.updates.start(self.train_state, None, self._ranks)
 
     def begin_step(self) -> Any:
         """Announce the batch, and with `debug` break at the script's next line."""

@@ -17,7 +17,7 @@ import torch
 from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
 from zrun.state.components.train_state import TrainState
-from zrun.state.session.call_sites import CallSite, only_iterates_batches, only_tests_batch_index
+from zrun.state.session.call_sites import CallSite, only_iterates_batches, only_tests
 from zrun.state.session.run_state import RunState
 from zrun.watch.rank.context import RankContext
 
@@ -85,6 +85,8 @@ class ResumedCount:
         """The file and line at which the script has called `run.batches()`."""
         self.index_reads: set[CallSite] = set()
         """The places at which the script has read `run.batch_index`."""
+        self.start_reads: set[CallSite] = set()
+        """The same for the `start` of the batches."""
 
     def check(self) -> None:
         """Report a risk, unless the script's source shows that its count is right, or that it has none.
@@ -97,14 +99,15 @@ class ResumedCount:
         if not due:
             return
 
-        counts_from_batch_index = not all(map(only_tests_batch_index, self.index_reads))
-        if counts_from_batch_index:
+        counts_from_batch_index = not all(only_tests(site, "batch_index") for site in self.index_reads)
+        counts_from_start = not all(only_tests(site, "start") for site in self.start_reads)
+        if counts_from_batch_index or counts_from_start:
             return
         if not only_iterates_batches(self.batches_call):
             self._context.report_risk(
                 Risk.INEXACT_RESUME,
                 "the job resumed in the middle of an epoch, so any code that counts run.batches() restarts at 0",
-                "start the count at run.batch_index, or write `for batch in run.batches()`",
+                "start the count at run.batch_index or at the batches' .start, or write `for batch in run.batches()`",
             )
 
 

@@ -70,7 +70,7 @@ from zrun.state.data.loader import Loader
 from zrun.state.session.call_sites import call_site
 from zrun.state.session.components import Components
 from zrun.state.session.dataloader_feeder import DataLoaderFeeder
-from zrun.state.session.epochs import EpochLoop
+from zrun.state.session.epochs import Batches, EpochLoop
 from zrun.state.session.feeder import Feeder
 from zrun.state.session.loader_feeder import LoaderFeeder
 from zrun.state.session.loop import Loop, Stage
@@ -143,7 +143,8 @@ class Session:
                 )
                 scaler = next((wrapper.scaler for wrapper in prepared), None)
 
-        components = Components(model, optimizer, scheduler, scaler, extras=extras, mesh=mesh, feeder=feeder)
+        creator = str(sys._getframe(1).f_globals.get("__name__"))  # noqa: SLF001
+        components = Components(model, optimizer, scheduler, scaler, extras, mesh, feeder, creator)
         loop_class = Loop
         if env.get(env.REPLAY):  # `zrun batches --replay` runs one batch again
             from zrun.state.session.replay import ReplayLoop  # it imports the debugger
@@ -174,6 +175,15 @@ class Session:
     def step(self) -> int:
         """The current step, counted from 1. It is 0 before the loop, even on resume, and the last step after it."""
         return self._loop.step
+
+    @property
+    def updates(self) -> int:
+        """The number of optimizer steps so far, over all attempts. With gradient accumulation, `step` is higher.
+
+        It includes a step that a loss scaler has skipped. Optimizers that step on the same batch count once. Read it
+        inside the loop or the `with` block.
+        """
+        return self._loop.updates.read()
 
     @property
     def batch_id(self) -> str | None:
@@ -265,10 +275,11 @@ class Session:
         """
         return self._epoch_loop.epochs(epochs)
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Batches:
         """Iterate over the remaining batches of the current epoch, one per step. `break` ends the epoch.
 
-        Its `len()` is that of the whole epoch, also after a resume.
+        Its `len()` is that of the whole epoch, also after a resume, if the loader has a length. Its `start` is the
+        position of its first batch in the epoch, as in `enumerate(batches, batches.start)`.
 
         Raises:
             UsageError: If it is called outside a loop over `epochs()`, or twice in an epoch.

@@ -49,12 +49,14 @@ class BackwardLoss:
         self._guard = Guard("recording the loss", rank.warn)
         self._reports = Reports(LossSums(rank).deliver)
 
-        self.scaling = LossScaling(self._is_plain_training)
+        self.scaling = LossScaling(self._is_recording)
         """Maps a loss that was multiplied by a loss scale, as by GradScaler, back to the unscaled one."""
         self.backward_count = 0
         """The backward passes of a plain loop's training. It stays 0 while the feature is off."""
         self.last_unscaled_loss: torch.Tensor | None = None
         """None once its update is done."""
+        self.listener: Callable[[torch.Tensor], None] | None = None
+        """While it is set, it gets each unscaled loss, and nothing is summed. A Session sets it for some steps."""
 
         self._in_backward = False
         # Updates are numbered by the count of finished `optimizer.step()` calls. After six such calls, the next
@@ -120,7 +122,8 @@ class BackwardLoss:
         finally:
             self._in_backward = False
 
-        if self._training.source is not StepSource.OPTIMIZERS:  # a framework or Session reports the loss itself
+        # A framework or Session reports the loss itself.
+        if self._training.source is not StepSource.OPTIMIZERS and self.listener is None:
             return result
         if by_deepspeed:
             # DeepSpeed's result has no loss scale, so it is registered as its own unscaled value.
@@ -142,16 +145,24 @@ class BackwardLoss:
             if not (is_of_device or self._guard.absorbs(error)):
                 raise
 
-    def _is_plain_training(self) -> bool:
-        """Whether a plain loop is really training, and not evaluating, being traced or capturing a CUDA graph."""
-        if self._training.source is not StepSource.OPTIMIZERS or not self._training.in_training_thread():
+    def _is_recording(self) -> bool:
+        """Whether the loss is wanted, and the loop is not evaluating, being traced or capturing a CUDA graph."""
+        is_wanted = self._training.source is StepSource.OPTIMIZERS or self.listener is not None
+        if not is_wanted or not self._training.in_training_thread():
             return False
         is_traced = torch._C._len_torch_dispatch_stack() > 0  # noqa: SLF001 - no public name
         return self._rank.phase()[0] is not Phase.EVAL and not is_traced and not is_capturing()
 
     def _add(self, roots: Any) -> None:
         """Queue the scalars of one backward pass. `roots` is what the script has called `backward()` on."""
-        if not self._is_plain_training():
+        if not self._is_recording():
+            return
+        if not isinstance(roots, list | tuple):
+            roots = (roots,)
+        if self.listener is not None:
+            for scalars in map(self.scaling.describe, filter(is_loss, roots)):
+                if BACKWARD_LOSS in scalars:
+                    self.listener(scalars[BACKWARD_LOSS].detach())
             return
 
         self.backward_count += 1
@@ -170,8 +181,6 @@ class BackwardLoss:
         if in_closure and self._summed_update is not None:
             return
 
-        if not isinstance(roots, list | tuple):
-            roots = (roots,)
         for root in roots:
             # A root that is no scalar, as in `activations.backward(gradient)`, adds nothing to the recorded loss.
             if is_loss(root):
@@ -214,6 +223,13 @@ _installed: list[BackwardLoss] = []
 def latest_loss() -> torch.Tensor | None:
     """Return the scalar of the last backward pass, if a plain loop has made one for the coming update."""
     return _installed[0].last_unscaled_loss if _installed else None
+
+
+def listen_for_losses(listener: Callable[[torch.Tensor], None] | None) -> None:
+    """Pass the loss of each backward pass to `listener`, until the next call."""
+    for loss in _installed:
+        loss.listener = listener
+        loss.scaling.scaled_losses.clear()
 
 
 def used_scalers() -> list[Any]:

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
-from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.diagnosis.risks import ONLY_REPORTED, ResumeRiskError
 from zrun.core.host.private_files import open_append
 from zrun.core.ipc import meetings
 from zrun.core.ipc.command_folder import CommandFolder
@@ -230,7 +230,7 @@ class RankContext:
             hint: What the user can do about it.
 
         Raises:
-            ResumeRiskError: If `checkpoint.strict` is set.
+            ResumeRiskError: If `checkpoint.strict` is set, unless the code is in ONLY_REPORTED.
 
         """
         if (code, what) not in self._risks:
@@ -238,7 +238,7 @@ class RankContext:
             self.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=hint)
             if self.event_writer is None:  # no launcher will print it
                 _print(f"resume risk [{code}]: {what}\n  {hint}")
-        if self.settings.strict:
+        if self.settings.strict and code not in ONLY_REPORTED:
             raise ResumeRiskError(what, hint)
 
     def count_risks(self) -> int:

@@ -26,12 +26,15 @@ LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
 BATCH_DIFFERS: Final = "batch-differs"
 TRAINING_FAULTS: Final = frozenset({"replicas-diverged", "data-differs-across-ranks"})
 """These say that the training itself is wrong, whether or not it ever resumes."""
+ONLY_REPORTED: Final = frozenset({"variable-not-saved", "counter-not-restored", "backward-loss-differs"})
+"""These are inferred from what a script has not given to its Session. They end no job, even a strict one."""
 _PARTS: Final = ("weights", "optimizer", "data")
 DIFFERING_PART: Final = {
     **dict.fromkeys(
         (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"), "optimizer"
     ),
     **dict.fromkeys(("inexact-resume", "loss-differs", "state-not-saved", "model-state-not-restored"), "state"),
+    **dict.fromkeys(ONLY_REPORTED, "state"),
     "generators-differ": "state",
     BATCH_DIFFERS: "data",
 }

@@ -1,4 +1,4 @@
-"""Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on any.
+"""Collects a job's resume risks, and ends the job on a fatal one or, under `checkpoint.strict`, on most.
 
 A resume risk is a rank's report that a resume would not, or did not, continue the training exactly.
 """
@@ -8,6 +8,7 @@ from zrun.core.diagnosis.risks import (
     DIFFERING_PART,
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
+    ONLY_REPORTED,
     UNFINISHED_TRAINING,
     WEIGHTS_NOT_RESTORED,
 )
@@ -58,7 +59,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         attempt.resume_checks[part] = False
 
     why = _FATAL.get(event.risk.code)
-    if context.spec.checkpoint.strict:
+    if context.spec.checkpoint.strict and event.risk.code not in ONLY_REPORTED:
         why = "a resume risk was reported and checkpoint.strict is set"
     # Several ranks may report the risk. Only the first ends the job, and only while the attempt may have processes.
     if why and job.stage in ACTIVE_STAGES and attempt.fatal_risk is None:

@@ -29,6 +29,8 @@ _NOT_IN_STATE: Final = {
     "state-unsavable": "some objects",
     "optimizer-not-saved": "an optimizer",
     "scheduler-not-saved": "a scheduler",
+    "variable-not-saved": "a module or tensors of the loop",
+    "counter-not-restored": "a counter",
 }
 """What zrun's own state lacks, by the code of the *resume risk*: a rank's warning that a resume would be inexact."""
 _NOT_IN_SCRIPT_SAVE: Final = {

@@ -1,0 +1,17 @@
+"""Finds state in the variables of a Session's loop that the script has not given to the Session.
+
+Each *scan* walks from the variables of the functions that run the loop, and leaves out all that the Session saves.
+
+    audit.py        decides when to scan, and reports
+    scopes.py       reads the variables of the running frames
+    walk.py         lists the modules, sets of tensors and integers that they hold
+    tensors.py      finds those modules and sets that change, such as an average of the weights
+    counters.py     finds the integers that count, and compares them after a resume
+    assignments.py  tells from the source how a variable is assigned
+
+Values alone cannot show that a count will be reset at step 100, or that new tensors were computed from the old ones.
+The source is read for these two questions.
+
+A finding may be wrong, so it is only reported. A scan changes no variable, keeps no reference to the script's objects,
+starts no collective, and never waits for a device.
+"""

@@ -1,0 +1,107 @@
+"""Schedules the scans of the loop's variables, and reports what they find."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.errors import message_of
+from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.audit.variables.counters import Counters
+from zrun.state.audit.variables.scopes import Scopes
+from zrun.state.audit.variables.tensors import UnsavedTensors
+from zrun.state.audit.variables.walk import VariableWalk
+from zrun.state.components.train_state import TrainState
+from zrun.watch.guard import Guard
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.optimizers import is_capturing
+
+_MAX_INTERVAL: Final = 256
+_SCANS_PER_AGE: Final = 4
+"""The interval between scans grows with the attempt: after 100 steps, it is 25. All ranks pause in the same step."""
+
+
+class VariableAudit:
+    """Create it when the loop begins. `saved` is the `record` of the restored state. No method raises.
+
+    See Scopes for `creator`, and Counters for `continues_epoch`.
+    """
+
+    def __init__(
+        self,
+        context: RankContext,
+        train_state: TrainState,
+        run_state: Callable[[], Mapping[str, Any]],
+        saved: Mapping[str, Any],
+        *,
+        creator: str,
+        continues_epoch: bool,
+    ) -> None:
+        self.record: dict[str, Any] = {"counters": {}, "unsaved": {}, **saved}
+        """For each save: the counters' values, and the hint for each variable that the save lacks."""
+        self._context = context
+        self._train_state = train_state
+        self._run_state = run_state
+        self._continues_epoch = continues_epoch
+        self._guard = Guard("the audit of the loop's variables", context.warn)
+        self._scopes = Scopes(creator, context.warn if context.rank == 0 else lambda _: None)
+        self._counters = Counters(saved.get("counters", {}))
+        self._tensors = UnsavedTensors(self._note_unsaved)
+        self._has_begun = False
+        self._steps_done = 0
+        self._next_scan = 1
+        self._has_updated = False
+
+        # The restored state lacks these, even if the script has been corrected since.
+        for path, hint in saved.get("unsaved", {}).items():
+            if not Exemptions().covers(path):
+                self._report_unsaved(path, hint)
+
+    def begin(self) -> None:
+        """Call it when the first step begins. Until then, a save is of the restored state, and keeps its record."""
+        self._has_begun = True
+        self.record["unsaved"] = {}
+        self.scan()
+
+    def step_computed(self, *, has_updated: bool) -> None:
+        """Scan if that is due. `has_updated` says that an optimizer has stepped in this attempt."""
+        self._steps_done += 1
+        is_first_update = has_updated and not self._has_updated
+        self._has_updated = has_updated
+        if is_first_update or self._steps_done >= self._next_scan:
+            self._next_scan = self._steps_done + min(self._steps_done // _SCANS_PER_AGE + 1, _MAX_INTERVAL)
+            self.scan()
+        elif self._tensors.reports.is_pending:
+            self.flush()
+
+    def scan(self) -> None:
+        """Scan now. Call this at each save, to bring `record` up to date."""
+        if not self._has_begun or self._guard.disabled or is_capturing():
+            return
+        with self._guard:
+            self.record["counters"] = {}  # if this scan fails, later saves must not have old values
+            walk = VariableWalk(self._scopes.read(), self._scopes.is_own, self._train_state, self._run_state())
+            lost = self._counters.compare(walk, has_updated=self._has_updated, continues_epoch=self._continues_epoch)
+            for risk in lost:
+                risk.report(self._context)
+            self.record["counters"] = self._counters.observe(walk)
+            try:
+                self._tensors.observe(walk)
+            except RuntimeError as error:
+                if device_error_code(message_of(error)) is None:  # a device's error is left to the script's next call
+                    raise
+
+    def flush(self) -> None:
+        """Compare the checksums that have arrived from the device."""
+        if not is_capturing():
+            with suppress(RuntimeError):  # a sticky device error
+                self._tensors.reports.flush(wait=False)
+
+    def _note_unsaved(self, path: str, hint: str) -> None:
+        self.record["unsaved"][path] = hint
+        self._report_unsaved(path, hint)
+
+    def _report_unsaved(self, path: str, hint: str) -> None:
+        what = f"{path} changes during training but was not passed to Session, so a resume resets it"
+        FoundRisk(Risk.VARIABLE_NOT_SAVED, what, hint).report(self._context)

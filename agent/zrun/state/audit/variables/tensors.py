@@ -1,0 +1,218 @@
+"""Finds the modules and sets of tensors that follow the training, and that the Session does not save.
+
+A module counts by its parameters, or if it has none by its buffers. Other tensors count only if they have the shapes of
+the weights, which tells an average from batches, activations and meters.
+
+A write through `.data` leaves a tensor's version unchanged, so each scan takes a checksum of some values. That of a
+device arrives later.
+"""
+
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from zrun.restart.verify.digests import readable_part
+from zrun.restart.verify.live_objects import local_part
+from zrun.state.audit.variables.assignments import FROM_OLD_VALUE
+from zrun.state.audit.variables.walk import VariableWalk, key_of, tensors_in
+from zrun.state.data.walker import FUNCTIONS, Found
+from zrun.watch.objects.digests import sample_of
+from zrun.watch.objects.shards import address
+from zrun.watch.rank.reports import Reports, is_readable
+
+_SAMPLED_TENSORS: Final = 8
+_INTEGERS_BY_SIZE: Final = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class _Watched(NamedTuple):
+    """What tells whether a later scan has found the same state, so that their checksums can be compared."""
+
+    owner: weakref.ref[Any] | None
+    """The module, or the nearest object around the tensors."""
+    first_tensor: weakref.ref[torch.Tensor]
+    layout: list[object]
+
+
+class UnsavedTensors:
+    """Calls `on_change(path, hint)` once for each variable that has changed."""
+
+    def __init__(self, on_change: Callable[[str, str], None]) -> None:
+        self._on_change = on_change
+        self._watched: dict[str, _Watched] = {}
+        self._checksums: dict[str, int] = {}
+        self._changed: set[str] = set()
+        self.reports = Reports(self._compare)
+
+    def observe(self, walk: VariableWalk) -> None:
+        previous = self._watched
+        self._watched = {}
+        weights = _Weights(walk)
+        # Modules come first and single tensors last, so that a tensor is named after the most that holds it.
+        holders = sorted(walk.holders, key=lambda entry: (torch.is_tensor(entry.value), not _is_module(entry)))
+        for entry in holders:
+            key = key_of(entry)
+            tensors = weights.take_unsaved(entry.value)
+            if key in self._changed or not (parts := weights.choose_parts(tensors)):
+                continue
+
+            owner = _owner_of(entry)
+            layout: list[object] = [(part.shape, part.dtype, part.device) for part in parts]
+            watched = _Watched(None if owner is None else weakref.ref(owner.value), weakref.ref(tensors[0]), layout)
+            self._watched[key] = watched
+            # The sum of the bits notices the smallest change, and is equal to itself for a NaN.
+            samples = [sample_of(part).view(_INTEGERS_BY_SIZE[part.element_size()]).sum() for part in parts]
+            if is_readable(checksum := torch.stack(samples).sum()):
+                is_same = key in previous and _is_same_state(walk, entry, previous[key], watched)
+                path, hint = _describe(entry)
+                self.reports.submit(
+                    0, {"key": key, "checksum": checksum, "is_same": is_same, "path": path, "hint": hint}
+                )
+
+    def _compare(self, _step: int, values: dict[str, Any]) -> None:
+        key = values["key"]
+        if values["is_same"] and self._checksums.get(key, values["checksum"]) != values["checksum"]:
+            self._changed.add(key)
+            self._on_change(values["path"], values["hint"])
+        self._checksums[key] = values["checksum"]
+
+
+class _Weights:
+    """Compares tensors with the Session's, during one scan."""
+
+    def __init__(self, walk: VariableWalk) -> None:
+        self._walk = walk
+        self._parameters = [weight for weight in walk.train_state.parameters().values() if not is_lazy(weight)]
+
+    @cached_property
+    def _trained_shapes(self) -> Counter[tuple[int, ...]]:
+        """The shapes of the trained weights, both whole and of this rank's shards."""
+        trained = [weight for weight in self._parameters if weight.requires_grad]
+        whole = Counter(tuple(getattr(weight, "ds_shape", weight.shape)) for weight in trained)
+        return whole | Counter(tuple(local_part(weight).shape) for weight in trained)
+
+    @cached_property
+    def _trained_size(self) -> int:
+        return sum(weight.numel() for weight in self._parameters if weight.requires_grad)
+
+    @cached_property
+    def _accounted_for(self) -> set[int]:
+        """The memory of the saved tensors, of their gradients, and of the tensors that were taken already."""
+        gradients = [weight.grad for weight in self._parameters if weight.is_leaf and weight.grad is not None]
+        return set(map(_memory_of, [*self._walk.saved_tensors, *gradients]))
+
+    def take_unsaved(self, holder: Any) -> list[torch.Tensor]:
+        """Return a holder's tensors that may be unsaved state. Each tensor is returned only once."""
+        if isinstance(holder, nn.Module):
+            tensors: list[torch.Tensor] = [*holder.parameters()] or _state_buffers(holder)
+        else:
+            tensors = [tensor for tensor in tensors_in(holder) if _may_be_copy(tensor)]
+            if not (tensors and self._mirrors_weights(tensors)):
+                return []
+        unsaved = [
+            tensor for tensor in tensors if not is_lazy(tensor) and _memory_of(tensor) not in self._accounted_for
+        ]
+        if unsaved:
+            self._accounted_for.update(map(_memory_of, unsaved))
+        return unsaved
+
+    def _mirrors_weights(self, tensors: list[torch.Tensor]) -> bool:
+        if len(tensors) == 1:  # it must have all the weights
+            shape = tuple(tensors[0].shape)
+            return 1 < tensors[0].numel() == self._trained_size and (len(shape) == 1 or shape in self._trained_shapes)
+        common = Counter(tuple(tensor.shape) for tensor in tensors) & self._trained_shapes
+        # Vectors alone may be statistics for each class, unless there is one for each weight.
+        has_matrix = any(len(shape) > 1 for shape in common)
+        trained_count = sum(weight.requires_grad for weight in self._parameters)
+        return common.total() > 1 and (has_matrix or common.total() >= trained_count)
+
+    def choose_parts(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Return this rank's parts of a few tensors, all on one device."""
+        spread = tensors[:: len(tensors) // _SAMPLED_TENSORS + 1]
+        # In a copy of a mostly frozen model, only tensors with the shapes of the trained ones change.
+        by_shape = {tensor.shape: tensor for tensor in tensors if tuple(tensor.shape) in self._trained_shapes}
+        chosen = {id(tensor): tensor for tensor in [*by_shape.values()][-_SAMPLED_TENSORS:] + spread}
+        parts = [part for part in map(readable_part, chosen.values()) if part is not None]
+        return [part for part in parts if part.device == parts[0].device]
+
+
+def _is_module(entry: Found) -> bool:
+    return isinstance(entry.value, nn.Module)
+
+
+def _may_be_copy(tensor: torch.Tensor) -> bool:
+    return not is_lazy(tensor) and not tensor.is_nested and tensor.is_floating_point()
+
+
+def _memory_of(tensor: torch.Tensor) -> int:
+    return address(local_part(tensor)) or id(tensor)
+
+
+def _state_buffers(root: nn.Module) -> list[Any]:
+    """Return the persistent buffers, without the scalars of a meter."""
+    return [
+        buffer
+        for module in root.modules()
+        for name, buffer in module.named_buffers(recurse=False)
+        if name not in vars(module).get("_non_persistent_buffers_set", ())
+        and not is_lazy(buffer)
+        and buffer.numel() > 1
+    ]
+
+
+def _owner_of(entry: Found) -> Found | None:
+    """Return the nearest object that is or holds the value, and whose identity can be remembered."""
+    for node in (entry, *entry.holders()):
+        if type(node.value).__weakrefoffset__ and not isinstance(node.value, (dict, torch.Tensor, *FUNCTIONS)):
+            return node
+    return None
+
+
+def _is_same_state(walk: VariableWalk, entry: Found, before: _Watched, now: _Watched) -> bool:
+    """Whether the tensors continue those of the previous scan, and are no new copy, such as one for an export."""
+    if before.layout != now.layout or (before.owner and before.owner()) is not (now.owner and now.owner()):
+        return False
+    if before.first_tensor() is now.first_tensor():
+        return True
+
+    owner = _owner_of(entry)
+    for node in (entry, *entry.holders()):
+        if node is owner:
+            break
+        if _is_made_anew(walk, node):
+            return False
+    return True
+
+
+def _is_made_anew(walk: VariableWalk, entry: Found) -> bool:
+    """Whether the loop assigns the variable, and never computes it from the value of an earlier step."""
+    assignments = walk.assignments_in_training(entry)
+    updates = [other for other in assignments if other.form in FROM_OLD_VALUE]
+    fresh = [other for other in assignments if other not in updates and walk.running_scope(other)]
+    # An average that begins late is assigned in the loop too, but under a condition of its own.
+    return bool(fresh) and all(any(other.always_precedes(update) for other in fresh) for update in updates)
+
+
+def _describe(entry: Found) -> tuple[str, str]:
+    """Return the path of what the script should pass to Session, and the hint."""
+    holder = entry.holder
+    is_wrapped = holder is not None and holder.path != "self" and hasattr(type(holder.value), "load_state_dict")
+    if holder is not None and is_wrapped and not _is_module(entry):
+        entry = holder
+
+    keyword = entry.path if entry.holder is None else str(entry.key)
+    if not keyword.isidentifier() or keyword in {"model", "optimizer", "scheduler", "scaler", "data", "mesh"}:
+        keyword = "average"
+    if hasattr(type(entry.value), "load_state_dict"):
+        remedy = f"add {keyword}={entry.path} to Session(…)"
+    else:
+        remedy = f"keep it in an object with state_dict() and load_state_dict(), and add {keyword}=… to Session(…)"
+    return entry.path, (
+        f"{remedy}. Create it on every rank, before the Session. "
+        f"If a resume does not need it, exempt it with --set checkpoint.transient={entry.path}"
+    )

@@ -1,0 +1,198 @@
+"""Walks from the loop's variables, and lists what they hold besides the Session's objects."""
+
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
+from types import FunctionType, MethodType, SimpleNamespace
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from zrun.restart.models.nested_optimizers import with_nested
+from zrun.state.audit.exemptions import Exemptions, declared_transient
+from zrun.state.audit.usage import functions_of, module_of
+from zrun.state.audit.variables.assignments import Assignment, source_of
+from zrun.state.audit.variables.scopes import LoopScope
+from zrun.state.components.train_state import TrainState
+from zrun.state.data.object_access import items_of, members_of
+from zrun.state.data.walker import Found, Walker
+from zrun.watch.process.own_modules import file_of
+
+_SEQUENCES: Final = (list, tuple)
+_NOT_ENTERED: Final = (nn.Module, Optimizer, DataLoader, Dataset, Sampler)
+_MAX_SEQUENCE_ITEMS: Final = 8
+_MAX_TENSORS: Final = 4096
+
+
+class _ScriptWalker(Walker):
+    """Enters containers, the script's objects and closures, and one level of a library's object."""
+
+    max_items = 64
+    max_entered = 1024
+    max_depth = 5
+
+    def __init__(self, is_own: Callable[[str], bool]) -> None:
+        super().__init__()
+        self._is_own = is_own
+
+    def items(self, entry: Found) -> list[tuple[Any, Any]] | None:
+        if isinstance(entry.value, dict):
+            items = items_of(entry.value, self.max_items)
+        elif type(entry.value) in _SEQUENCES:
+            items = items_of(entry.value, _MAX_SEQUENCE_ITEMS)
+        else:
+            return None
+        # `tensors_in` takes a container's tensors together.
+        return [(key, item) for key, item in items if _is_inert(item) and not isinstance(item, torch.Tensor)]
+
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        value = entry.value
+        if isinstance(value, (dict, *_SEQUENCES, *_NOT_ENTERED)) or type(value).__module__.startswith("zrun."):
+            return None
+        if isinstance(value, FunctionType) and not self._is_own(module_of(value)):
+            return None
+
+        members = {name: member for name, member in (members_of(value) or {}).items() if _is_inert(member)}
+        if isinstance(value, (FunctionType, MethodType, Namespace, SimpleNamespace)) or self.own_classes(value):
+            transient = declared_transient(value)
+            return {name: member for name, member in members.items() if name not in transient}
+        # A library's average has a copy of the model, or a list of tensors.
+        return {
+            name: member
+            for name, member in members.items()
+            if not name.startswith("_") and (isinstance(member, nn.Module) or tensors_in(member))
+        }
+
+    def own_classes(self, value: Any) -> list[type]:
+        return [base for base in type(value).__mro__ if self._is_own(base.__module__)]
+
+
+class VariableWalk(_ScriptWalker):
+    """One walk. The `context` of each `Found` is the LoopScope of its variable. An instance keeps the objects alive."""
+
+    def __init__(
+        self,
+        scopes: list[LoopScope],
+        is_own: Callable[[str], bool],
+        train_state: TrainState,
+        run_state: Mapping[str, Any],
+    ) -> None:
+        super().__init__(is_own)
+        self.scopes = scopes
+        self.train_state = train_state
+        self.holders: list[Found] = []
+        """Modules, tensors, and containers of tensors."""
+        self.integers: list[Found] = []
+
+        # Whatever the Session's objects hold is theirs to save, and scan.py checks that they do.
+        loader_parts = train_state.loader.components() if train_state.loader is not None else {}
+        self._optimizers = with_nested(train_state.optimizers)
+        components = train_state.models | self._optimizers | train_state.stateful | {"": run_state}
+        self._saved = [entry.value for entry in _ScriptWalker(is_own).walk(components.items())]
+        for value in (*self._saved, *loader_parts.values()):
+            self.pass_over(value)
+
+        exemptions = Exemptions()
+        for entry in self._walk_scopes():
+            if exemptions.covers(entry.path, type(entry.holder.value) if entry.holder else None):
+                self.pass_over(entry.value)
+            elif type(entry.value) is int:
+                self.integers.append(entry)
+            elif isinstance(entry.value, (nn.Module, torch.Tensor)) or tensors_in(entry.value):
+                self.holders.append(entry)
+
+    def _walk_scopes(self) -> Iterator[Found]:
+        loaded_names = self._loaded_names()
+        limit = self.max_entered
+        for scope in self.scopes:
+            self.max_entered = len(self.paths) + limit  # large globals must not crowd out a function's variables
+            variables = {name: value for name, value in scope.variables.items() if not name.startswith("__")}
+            for name in loaded_names & variables.keys():
+                self._saved.append(variables.pop(name))
+
+            for entry in self.walk((name, value) for name, value in variables.items() if _is_inert(value)):
+                entry.context = scope
+                if type(entry.value) is int or id(entry.value) not in self.paths:
+                    yield entry
+                    yield from self._integers_in(entry)
+
+    def _integers_in(self, entry: Found) -> Iterator[Found]:
+        """Walker yields no scalars from inside a container."""
+        if isinstance(entry.value, dict):
+            for key, item in items_of(entry.value, self.max_items):
+                if type(item) is int and type(key) is str:
+                    yield Found(f"{entry.path}[{key}]", item, 0, holder=entry, key=key, context=entry.context)
+
+    def _loaded_names(self) -> set[str]:
+        """Return the names that the script's own load methods mention. They may restore a global or a closure's."""
+        methods = [getattr(owner, "load_state_dict", None) for owner in self.train_state.stateful.values()]
+        functions = [function for method in methods for function in functions_of(method)]
+        own_code = [function.__code__ for function in functions if self._is_own(module_of(function))]
+        return {name for code in own_code for name in (*code.co_names, *code.co_freevars)}
+
+    @cached_property
+    def saved_tensors(self) -> list[torch.Tensor]:
+        tensors: list[Any] = []
+        for value in self._saved:
+            tensors += [*value.parameters(), *value.buffers()] if isinstance(value, nn.Module) else tensors_in(value)
+        for optimizer in self._optimizers.values():
+            tensors += (parameter for group in optimizer.param_groups for parameter in group["params"])
+            tensors += (tensor for state in optimizer.state.values() for tensor in tensors_in(state))
+        return tensors
+
+    # What the source says
+
+    def files_of(self, owner: Any) -> set[str]:
+        """Return the files whose code is likely to assign an object's attributes."""
+        class_files = [file_of(base.__module__) for base in self.own_classes(owner)]
+        return {scope.file for scope in self.scopes} | {file for file in class_files if file is not None}
+
+    def running_scope(self, assignment: Assignment) -> LoopScope | None:
+        place = (assignment.file, assignment.function)
+        return next((scope for scope in self.scopes if (scope.file, scope.function) == place), None)
+
+    def assignments_in_training(self, entry: Found) -> list[Assignment]:
+        """Return the assignments to a variable, attribute or item that may run again while the loop does."""
+        if entry.holder is None:
+            scope = entry.context
+            named = source_of(scope.file).variables.get(entry.path, [])
+            assignments = [other for other in named if other.function == scope.function or other.is_shared]
+        else:
+            owner = entry.holder.value
+            class_names = {None, *(base.__name__ for base in type(owner).__mro__)}
+            named = [other for file in self.files_of(owner) for other in source_of(file).members.get(entry.key, [])]
+            assignments = [other for other in named if other.owner in class_names]
+        return list(filter(self._may_repeat, assignments))
+
+    def _may_repeat(self, assignment: Assignment) -> bool:
+        scope = self.running_scope(assignment)
+        if scope is None:
+            return assignment.function not in {"__init__", "__post_init__"}
+        return scope.is_called_in_loop or any(scope.line in lines for lines in assignment.loops)
+
+
+def key_of(entry: Found) -> str:
+    """Return a name such as `main:state.step`, which is the same in each attempt."""
+    return f"{entry.context.function}:{entry.path}"
+
+
+def tensors_in(value: Any) -> list[torch.Tensor]:
+    """Return the tensors directly in a container. A tensor stands for itself."""
+    if isinstance(value, torch.Tensor):
+        return [value]
+    if not (isinstance(value, dict) or type(value) in _SEQUENCES):
+        return []
+    if not any(issubclass(type(item), torch.Tensor) for _, item in items_of(value, _MAX_SEQUENCE_ITEMS)):
+        return []  # it may be a long list of samples
+    return [item for _, item in items_of(value, _MAX_TENSORS) if issubclass(type(item), torch.Tensor)]
+
+
+def _is_inert(value: Any) -> bool:
+    """Whether `isinstance` runs none of the value's code. It would make a lazy proxy load its object."""
+    kind = type(value)
+    overrides_class = any("__class__" in vars(base) for base in kind.__mro__[:-1])
+    is_weak_proxy = kind.__module__ == "weakref"
+    return not (overrides_class or is_weak_proxy or isinstance(kind.__getattribute__, FunctionType))

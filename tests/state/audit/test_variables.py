@@ -1,0 +1,231 @@
+"""State in the loop's variables that a Session lacks. All these jobs are strict, and none may end for a finding."""
+
+import gc
+import sys
+
+import pytest
+import torch.distributed as dist
+from tests.support.state.scripts import Run, loop
+
+
+@pytest.fixture(scope="module", autouse=True)
+def process_group():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()
+
+
+@pytest.fixture
+def run(tmp_path):
+    return Run(tmp_path)
+
+
+def unsaved(name):
+    return f"{name} changes during training but was not passed to Session, so a resume resets it"
+
+
+def lost(name, saved, now):
+    return f"the counter {name} was {saved} at the save, and is {now} after the resume"
+
+
+COPY = "ema = copy.deepcopy(model)"
+FOLLOW = "for slow, fast in zip(ema.parameters(), model.parameters()): slow.data.lerp_(fast.data, 1e-4)"
+CLONES = "{name: value.clone() for name, value in model.state_dict().items()}"
+SHADOW = f"""
+class Average:
+    def __init__(self):
+        self.shadow = {CLONES}
+    def update(self):
+        for name, value in model.state_dict().items():
+            mixed = 0.9 * self.shadow[name] + 0.1 * value
+            self.shadow[name] = mixed
+    def state_dict(self):
+        return self.shadow
+    def load_state_dict(self, state):
+        self.shadow = state
+ema = Average()
+"""
+AVERAGES = {
+    "through data": (COPY, FOLLOW),
+    "torch's": ("ema = torch.optim.swa_utils.AveragedModel(model)", "ema.update_parameters(model)"),
+    "late": ("ema = None", f"if run.step == 15: {COPY}\nif ema:\n    {FOLLOW}"),
+    "list": (
+        "ema = [weight.detach().clone() for weight in model.parameters()]",
+        "for slow, fast in zip(ema, model.parameters()): slow.lerp_(fast.data, 0.1)",
+    ),
+    "copied parameters": (
+        "ema = copy.deepcopy(list(model.parameters()))",
+        "for slow, fast in zip(ema, model.parameters()): slow.data = (slow.data + fast.data) / 2",
+    ),
+    "new dicts": (f"ema = {CLONES}", "ema = {key: (ema[key] + new) / 2 for key, new in model.state_dict().items()}"),
+    "late new tensors": (
+        "ema = {}",
+        f"if run.step == 12: ema = {CLONES}\nfor key in ema: ema[key] = 0.9 * ema[key] + model.state_dict()[key]",
+    ),
+    "flat": ("ema = torch.zeros(25)", "ema = 0.9 * ema + nn.utils.parameters_to_vector(model.parameters()).detach()"),
+    "object": (SHADOW, "ema.update()"),
+    "a library's object": (SHADOW + "Average.__module__ = 'json'", "ema.update()"),
+    "buffers": (
+        "ema = nn.Module()\nema.register_buffer('center', torch.zeros(4))",
+        "ema.center = ema.center + batch[0]",
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", AVERAGES)
+def test_an_average_is_named_while_the_job_is_healthy(run, kind):
+    assert run.attempt(loop(*AVERAGES[kind])) == [unsaved("ema")]
+    assert any("add ema=" in note.get("hint", "") for note in run.notes)
+
+
+@pytest.mark.parametrize("kind", ["through data", "torch's", "object", "buffers"])
+def test_an_average_that_was_passed_gets_no_word(run, kind):
+    script = loop(*AVERAGES[kind], extras="ema=ema")
+    assert run.attempt(script, save=14, crash=18) + run.attempt(script) == []
+
+
+def test_a_resume_names_what_its_save_lacks_before_the_first_step(run):
+    script = loop(*AVERAGES["late"])
+    run.attempt(script, save=25)
+    assert run.attempt(script, crash=26) == [unsaved("ema")]
+
+
+METER = """
+class Meter:
+    def __init__(self):
+        self.total = self.count = 0
+    def add(self, value):
+        self.total += value
+        self.count += 1
+    def mean(self):
+        return self.total / max(self.count, 1)
+meter = Meter()
+"""
+HARMLESS = {
+    "frozen encoder": ("encoder = nn.BatchNorm1d(4).requires_grad_(False)", "features = encoder(batch)"),
+    "views": ("head = model[1]\nwrapper = nn.Sequential(model)\nweights = model.state_dict()", ""),
+    "batches": ("static = torch.zeros(4, 4)", "static.copy_(batch)\npair = [batch + 1, batch[0] + 1]"),
+    "export": ("", f"out = {CLONES}\nout = {{key: value.half() for key, value in out.items()}}"),
+    "copy for an evaluation": ("", "probe = copy.deepcopy(model)"),
+    "meters": ("sums = [torch.zeros(4), torch.zeros(1)]\nlosses = []", "sums[0] += 1\nlosses.append(batch.sum())"),
+    "mean": (METER, "meter.add(0.5)"),
+    "log count before its first reset": ("count = 0", "count += 1\nif run.step % 100 == 0: count, began = 0, id(run)"),
+    "count of an epoch": ("", "count += 1", "count = 0"),
+    "position in the epoch": ("", "count += 1", "count = run.batch_index"),
+    "derived": ("", "count = (run.step - 1) % 10"),
+    "set in each epoch": ("count = 0", "count += 1", "count = run.updates"),
+    "in run.state": ("", "state = run.state\nstate['count'] = state.get('count', 0) + 1"),
+    "lazy proxy": ("class Lazy:\n    __class__ = property(lambda self: seen.append(1))\nlazy = Lazy()", ""),
+}
+
+
+@pytest.mark.parametrize("save", [7, 10])
+@pytest.mark.parametrize("kind", HARMLESS)
+def test_harmless_variables_get_no_word(run, kind, save):
+    script = loop(*HARMLESS[kind])
+    assert run.attempt(script, save=save) + run.attempt(script, crash=15) == []
+    assert run.seen == []
+
+
+COUNTERS = {
+    "count": ("count = 0", "count += 1"),
+    "total": ("global total\ntotal = 0", "total = total + 1"),
+    "state.step": ("state = types.SimpleNamespace(step=0)", "state.step += 1"),
+    "state[step]": ("state = {'step': 0}", "state['step'] += 1"),
+    "ramp.n": (
+        "class Ramp:\n    def __init__(self): self.n = 0\n    def go(self): self.n += 1\nramp = Ramp()",
+        "ramp.go()",
+    ),
+}
+
+
+@pytest.mark.parametrize("save", [1, 10, 17])
+@pytest.mark.parametrize("name", COUNTERS)
+def test_a_lost_counter_is_named_although_no_step_is_repeated(run, name, save):
+    script = loop(*COUNTERS[name])
+    assert run.attempt(script, save=save) == []
+    assert run.attempt(script) == [lost(name, save, 0)]
+
+
+IN_FUNCTION = """
+def train_epoch(batches, epoch, step):
+    {}
+    for index, batch in enumerate(batches, batches.start):
+        fault(run)
+        learn(model, optimizer, batch)
+        step += 1
+        seen.append((index, len(batches)))
+    return step
+
+model, optimizer, loader = build()
+run = Session(model=model, optimizer=optimizer, data=loader)
+step = 0
+for epoch in run.epochs(3):
+    step = train_epoch(run.batches(), epoch, step)
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "save", "found"),
+    [
+        ("", 14, [lost("step", 14, 0)]),
+        ("", 20, [lost("step", 20, 1)]),
+        ("step = epoch * len(batches)", 14, [lost("step", 14, 11)]),
+        ("step = epoch * len(batches) + batches.start", 14, []),
+        ("step = run.updates", 20, []),
+    ],
+)
+def test_a_function_that_gets_only_the_batches(run, line, save, found):
+    script = IN_FUNCTION.format(line)
+    assert run.attempt(script, save=save) + run.attempt(script) == found
+    assert run.seen == [(index, 10) for index in range(10)] * 3
+
+
+@pytest.mark.parametrize(
+    ("header", "found"), [("step in run.steps(20)", []), ("step, _ in enumerate(run.steps(20))", [lost("step", 8, 0)])]
+)
+def test_the_variable_of_a_loop_over_steps(run, header, found):
+    script = f"""
+    model, optimizer, _ = build()
+    step = 0
+    with Session(model=model, optimizer=optimizer) as run:
+        for {header}:
+            fault(run)
+            learn(model, optimizer, torch.randn(4, 4))
+    """
+    assert run.attempt(script, save=9) + run.attempt(script) == found
+
+
+def test_exempt_variables_get_no_word(run):
+    script = loop(f"{COPY}\ncount = 0", f"{FOLLOW}\ncount += 1")
+    exempt = ["ema", "count"]
+    assert run.attempt(script, save=5, transient=exempt) + run.attempt(script, transient=exempt) == []
+
+
+def test_the_loss_is_compared_without_a_report(run):
+    script = loop("weight = 1.0", "weight *= 1.5", learn="weight")
+    assert run.attempt(script, save=5, crash=9) == []
+    assert run.attempt(script) == ["the loss in step 6 differs from the previous attempt"]
+
+
+def test_with_accumulation_the_loss_is_compared_beyond_the_first_update(run):
+    step = "if run.step % 5 == 4: rate *= 0.1; optimizer.param_groups[0]['lr'] = rate"
+    script = loop("rate = 1.0", step, learn="update=run.step % 5 == 0")
+    assert run.attempt(script, save=5, crash=14) == []
+    assert run.attempt(script) == ["the loss in step 11 differs from the previous attempt"]
+
+
+def test_no_object_is_kept_alive(run):
+    step = "old = weakref.ref(ema[0].weight)\ndel ema\nseen.append(old() is None)\n" + COPY
+    gc.disable()
+    try:
+        run.attempt(loop(COPY, step))
+    finally:
+        gc.enable()
+    assert run.seen == [True] * 30
+
+
+def test_a_dict_from_locals_stays_as_it_is(run):
+    warnings = run.attempt(loop("config = locals()", "seen.append(sorted(config))"))
+    assert run.seen == [["loader", "model", "optimizer"]] * 30
+    assert len(warnings) == (sys.version_info < (3, 13))
