@@ -27,6 +27,21 @@ def test_the_guide_shows_the_batch_script_that_it_submits():
     assert f"```sh\n{script}```" in (GUIDES / "time-limit.md").read_text()
 
 
+@pytest.mark.parametrize(
+    ("page", "number", "example"),
+    [
+        (GUIDES / "session.md", 0, "epochs"),
+        (GUIDES / "session.md", 2, "accelerated"),
+        (ROOT / "README.md", 0, "epochs"),
+    ],
+)
+def test_the_shown_edit_is_that_of_the_example(page, number, example):
+    script = (ROOT / "examples" / example / "train.py").read_text()
+    edit = re.findall(r"```diff\n(.*?)```", page.read_text(), re.DOTALL)[number]
+    kept = [line[1:].strip(" .") for line in edit.splitlines() if not line.startswith("-")]
+    assert [line for line in kept if line not in script] == []
+
+
 def test_the_reference_has_that_batch_script_with_other_resources_and_another_command():
     def shared_lines(script):
         return [line for line in script.splitlines() if not line.startswith(("#SBATCH --nodes=", "srun zrun "))]
@@ -84,7 +99,7 @@ def test_the_guide_to_session_ends_with_the_weights_of_torchrun(tmp_path):
     reader.follow("session.md")
 
     script = re.sub(r".*# added\n", "", (ROOT / "examples/epochs/train.py").read_text())
-    (tmp_path / "plain.py").write_text(re.sub(r"run\..*:  # was: (.*)", r"\1:", script))
+    (tmp_path / "plain.py").write_text(re.sub(r" in .*# was: (.*)", r" in \1:", script))
     bare = reader.type("torchrun --standalone --nproc-per-node 2 plain.py", "")
     bare.wait()
     assert re.search(r"sha256=\w+", bare.output())[0] in reader.terminals[0].output()

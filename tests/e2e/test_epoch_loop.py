@@ -1,5 +1,6 @@
 """The epoch-loop example survives faults, and ends as the script without zrun does under torchrun."""
 
+import json
 import re
 
 import pytest
@@ -7,6 +8,18 @@ from tests.e2e.conftest import ROOT
 from tests.support.e2e.torchrun import torchrun
 
 EXAMPLE = ROOT / "examples" / "epochs"
+STOP_AND_KILL = """
+import time
+
+def fault(run):
+    place = (os.environ["ZRUN_ATTEMPT"], dist.get_rank(), run.step)
+    if place == ("1", 0, 20):
+        open(__file__ + ".waiting", "w").close()
+        while not run.stop_requested:
+            time.sleep(0.01)
+    if place == ("2", 1, 62):
+        os.kill(os.getpid(), 9)
+"""
 FAULTS = """
 import time
 
@@ -27,15 +40,15 @@ def fault(place, run):
 def test_example_matches_the_unedited_script_after_faults_and_a_preemption(make_job, tmp_path):
     source = (EXAMPLE / "train.py").read_text()
     unedited, added = re.subn(r".*# added\n", "", source)
-    unedited, changed = re.subn(r"in run\..*# was: (.*)", r"in \1:", unedited)
-    assert added + changed == 4
+    unedited, changed = re.subn(r" in .*# was: (.*)", r" in \1:", unedited)
+    assert added + changed == 5
     assert "zrun" not in unedited
     (tmp_path / "unedited.py").write_text(unedited)
     expected = torchrun(2, tmp_path / "unedited.py").splitlines()
 
     job = make_job("train.py")
     source = source.replace("EPOCHS = 6\n", f"EPOCHS = 6\n{FAULTS}")
-    source = source.replace("loss.backward()", "fault(f'step {run.step}', run); loss.backward()")
+    source = source.replace("(loss / ", "fault(f'step {run.step}', run); (loss / ")
     (job.folder / "train.py").write_text(
         source.replace("scheduler.step()", "scheduler.step(); fault(f'epoch {epoch}', run)")
     )
@@ -55,3 +68,36 @@ def test_example_matches_the_unedited_script_after_faults_and_a_preemption(make_
     stopped = verdict["attempts"][4]["resumed_from"]["step"]
     assert {one["step"] for one in verdict["checkpoints"] if one["step"] % 16} == {stopped}
     assert verdict["resume_risks"] == []
+
+
+@pytest.mark.long
+def test_an_incomplete_edit_is_reported_and_ends_no_strict_job(make_job):
+    job = make_job("train.py")
+    source = (EXAMPLE / "train.py").read_text().replace(", ema=ema", "").replace("global_step = run.updates", "")
+    source = source.replace("  update_average(", "  dist.get_rank() or update_average(")
+    source = source.replace("EPOCHS = 6\n", f"EPOCHS = 6\n{STOP_AND_KILL}")
+    source = source.replace("(loss / ", "fault(run); ((1 + global_step) * loss / ")
+    source = source.replace("    global_step = 0\n", "    global_step = 0\n    print('seed', torch.seed() % 2**31)\n")
+    (job.folder / "train.py").write_text(source)
+    settings = "name: epochs\nnproc_per_node: 2\nrun: train.py\nstandby: {enabled: false}\n"
+    (job.folder / "job.yaml").write_text(
+        settings + "checkpoint: {strict: true, every: 1 epoch, memory_every: 16 steps}"
+    )
+
+    viewer = job.start()
+    job.until("step 20", lambda: list(job.folder.rglob("train.py.waiting")), 150, 0.2)
+    viewer.terminate()
+    assert job.finish() == 105, job.story()
+    (risk,) = job.verdict["resume_risks"]
+    assert "add ema=ema" in risk["hint"]
+    assert job.verdict["resume_point"]["missing"] == ["a module or tensors of the loop"]
+
+    assert job.run() == 0, job.story()
+    risks = job.verdict["resume_risks"]
+    updates = job.verdict["attempts"][1]["resumed_from"]["step"] // 2
+    assert risks[1]["what"] == f"the counter global_step was {updates} at the save, and is 0 after the resume"
+    assert {risk["code"] for risk in risks} == {"variable-not-saved", "counter-not-restored", "backward-loss-differs"}
+    assert [attempt["resume_checks"].get("state") for attempt in job.verdict["attempts"][1:]] == [False, False]
+    assert ", verified" not in job.output()
+    seed = json.loads((job.run_dir / "seed.json").read_text())["seed"]
+    assert f"seed {seed}" in [line["msg"] for line in job.log_lines(1, 0)]
