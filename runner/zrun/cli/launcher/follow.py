@@ -244,7 +244,9 @@ class Viewer:
                 return self._end(status_json, signals)
 
     def _look_for_join(self) -> None:
-        if self.join_listener is None or self._stopper.has_requested or not (joins := self.join_listener.poll()):
+        if self.join_listener is None or self._stopper.has_requested:
+            return
+        if (joins := self.join_listener.poll(self._supervisor)) is None:
             return
         if self.output_passthrough is not None:
             self.output_passthrough.keep_for_next_job()

@@ -15,13 +15,18 @@ from zrun.core.run_dir import RunFolder
 from zrun.launch import command_record
 from zrun.launch.supervisor.files import living_children
 from zrun.launch.supervisor.process import become_subreaper
+from zrun.launch.supervisor.start import StartedSupervisor
 
 
 class TaskJoins(Exception):  # noqa: N818 - it is no error
     """Ends the viewer of a task's own job. The rank that has sent `request` waits on `connection`."""
 
-    def __init__(self, folder: RunFolder, request: task_join.JoinRequest, connection: socket.socket) -> None:
+    def __init__(
+        self, folder: RunFolder, request: task_join.JoinRequest, connection: socket.socket, supervisor_pid: int
+    ) -> None:
         super().__init__()
+        self.supervisor_pid = supervisor_pid
+        """The supervisor that this command has started, or 0 if that has been replaced."""
         self.folder = folder
         self.request = request
         self.connection = connection
@@ -34,14 +39,15 @@ class JoinListener:
         self.folder = folder
         self._listener = task_join.listen(folder.job, task_join.COMMAND)
 
-    def poll(self) -> TaskJoins | None:
+    def poll(self, supervisor: StartedSupervisor | None) -> TaskJoins | None:
         if self._listener is None:
             return None
         with suppress(OSError), ExitStack() as stack:  # nobody has connected, or only to see that someone listens
             connection = stack.enter_context(task_join.accept(self._listener))
             message, _ = guests.receive(connection)
             stack.pop_all()
-            return TaskJoins(self.folder, task_join.JoinRequest(**message), connection)
+            supervisor_pid = supervisor.pid if supervisor is not None and supervisor.poll() is None else 0
+            return TaskJoins(self.folder, task_join.JoinRequest(**message), connection, supervisor_pid)
         return None
 
 
@@ -59,18 +65,17 @@ def discard(joins: TaskJoins, stack: ExitStack) -> None:
             guests.receive(shim)
 
         # These three replace each other, so all are stopped before any is killed.
-        supervisor = read_supervisor(folder)
-        procs = [Proc(supervisor["pid"], supervisor["started"])]
-        procs += [child.proc for child in living_children(folder).values()]
+        procs = _find_services(joins)
         for proc in procs:
             syscalls.send(proc.pid, signal.SIGSTOP, proc.started)
-        orphans = [pid for proc in procs[1:] for pid in procfs.children(proc.pid)]
+        orphans = {pid for proc in procs for pid in procfs.children(proc.pid)}
         # Without its spec, no other launch takes the run for an interrupted one.
         command_record.withdraw(folder)
         with suppress(OSError):
             folder.spec_json.unlink()
         for proc in procs:
             syscalls.send(proc.pid, signal.SIGKILL, proc.started)
+        for proc in procs:
             _reap(proc.pid)
 
     if not joins.request.is_running:
@@ -78,6 +83,21 @@ def discard(joins: TaskJoins, stack: ExitStack) -> None:
             _reap(pid)
     for path in (folder.root, *map(Path, joins.request.local_folders)):
         shutil.rmtree(path, ignore_errors=True)
+
+
+def _find_services(joins: TaskJoins) -> list[Proc]:
+    """Return the job's supervisor, and then its coordinator and its agent.
+
+    The run directory is only the second source, because the script's set-up may just have deleted it.
+    """
+    pids = [joins.supervisor_pid, *procfs.children(joins.supervisor_pid)]
+    procs = [stat.proc for stat in map(procfs.read_stat, pids) if stat is not None and stat.alive]
+    if procs:
+        return procs
+    replacement = read_supervisor(joins.folder)
+    procs = [Proc(replacement["pid"], replacement["started"])]
+    procs += [child.proc for child in living_children(joins.folder).values()]
+    return list(filter(procfs.is_alive, procs))
 
 
 def _reap(pid: int) -> None:

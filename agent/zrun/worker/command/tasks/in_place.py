@@ -6,8 +6,8 @@ import shutil
 import socket
 import sys
 import threading
-from collections.abc import Mapping
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -89,21 +89,29 @@ def join(folder: CommandFolder, launch: Launch, variables: Mapping[str, str], *,
     rank = armed_rank()
     assert rank is not None
     tracker = find_tracker()
-    # The pollers would write to the folders of the own job while those are being deleted.
-    pollers = rank.pollers.copy()
-    rank.pollers.clear()
     with nullcontext() if tracker is None else tracker.paused():
-        records = _SetUpRecords.read(rank)
         own_run_dir = env.get(env.RUN_DIR)
-        new_variables = _await_activation(_make_request(folder, launch, variables, is_running=is_running))
+        with _without_pollers(rank):
+            records = _SetUpRecords.read(rank)
+            new_variables = _await_activation(_make_request(folder, launch, variables, is_running=is_running))
+            _adopt_variables(new_variables, variables)
+            _connect_to_agent(rank)
 
-        _adopt_variables(new_variables, variables)
-        _connect_to_agent(rank)
-        rank.pollers[:0] = pollers
         for listener in (lambda: records.write(rank), *rank.join_listeners):
             with Guard("a part of the joining of srun's tasks", rank.warn):
                 listener()
         shutil.rmtree(own_run_dir, ignore_errors=True)  # another thread may have written to it meanwhile
+
+
+@contextmanager
+def _without_pollers(rank: RankContext) -> Iterator[None]:
+    """The pollers would write to the folders of the own job while those are being deleted."""
+    pollers = rank.pollers.copy()
+    rank.pollers.clear()
+    try:
+        yield
+    finally:
+        rank.pollers[:0] = pollers
 
 
 def _make_request(
