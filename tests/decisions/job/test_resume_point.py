@@ -30,7 +30,7 @@ from zrun.decisions.views.nodes import LiveNode
 from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.status import job_view, verdict_view
 from zrun.launch.repeats.saved_work import find_saved_work
-from zrun.spec.job import Restart, Torchrun
+from zrun.spec.job import Checkpoint, Restart, Torchrun
 from zrun.wire.report import Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk
 
@@ -78,6 +78,17 @@ REFUSED = risk("loop-not-captured")
 def test_the_answer_counts_only_on_what_was_seen(events, snapshot, expected):
     point = resume_point_view(running().given(*events).job, snapshot)
     assert (point["source"], point["step"], point["obstacle"]) == expected
+
+
+def test_with_resume_never_a_sessions_snapshot_counts_only_after_its_first_checkpoint():
+    play = running(spec_of(checkpoint=Checkpoint(resume="never"))).given(protected("zrun", "session"))
+    assert resume_point_view(play.job, 12)["obstacle"] == "not-saved-yet"
+    assert resume_point_view(play.given(committed(1, 10)).job, 12)["step"] == 12
+
+
+def test_with_resume_never_the_script_may_still_resume():
+    play = running(spec_of(checkpoint=Checkpoint(resume="never"))).given(protected(loop="framework"))
+    assert resume_point_view(play.job, 0)["text"].startswith("start over from step 1, unless the script resumes")
 
 
 def test_the_answer_names_what_is_missing_and_how_the_script_resumes():

@@ -28,7 +28,7 @@ _OBSTACLES: Final = {
     Obstacle.NO_KNOWN_WAY: "unless the script loads {path} by itself",
     Obstacle.IGNORED: "because the last restart did not read the script's checkpoint",
     Obstacle.OBSERVED: "unless the script resumes by itself, because --observe restores nothing",
-    Obstacle.NEVER: "because checkpoint.resume is never",
+    Obstacle.NEVER: "unless the script resumes by itself, because checkpoint.resume is never",
 }
 """These complete the sentence "The job would start over from step 1"."""
 _IN_ATTEMPT: Final = {JobState.STARTING, JobState.RUNNING, JobState.STOPPING}

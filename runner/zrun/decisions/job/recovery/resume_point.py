@@ -20,6 +20,7 @@ from typing import Final
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.decisions.job.recovery.script_saves import Use, has_loaded_since, use_of_script_save
 from zrun.decisions.job.state import Job
+from zrun.decisions.policy import Policy
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Protection, ScriptSave
 
@@ -96,6 +97,10 @@ def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
     # `state_refused` means that zrun has declined to resume the script's loop in that attempt. No state that was saved
     # until then will be restored.
     if current is None or current.state_refused:
+        return None
+    # A Session takes snapshots even with `checkpoint.resume: never`. But a restart loads nothing until the job's next
+    # checkpoint has turned `job.resume` into "auto".
+    if job.resume == "never" and job.policy >= Policy.V9:
         return None
     missing = _name_missing(job, _NOT_IN_STATE)
     # After a rollback, each attempt goes back to that step again, until the job has committed a new checkpoint.
