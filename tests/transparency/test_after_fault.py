@@ -1,0 +1,115 @@
+"""Takes jobs that cannot resume exactly through a fault, under `torchrun --max-restarts` and with zrun in front.
+
+Both must finish. zrun's model must have seen about as many different samples, and the job's files must load. A job may
+do worse only by an exception that the manual lists, and zrun must then report a risk.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import torch
+
+MANUAL = Path(__file__).parents[2] / "docs/reference/changes.md"
+SAMPLES = 3200
+TOLERANCE = 250
+"""A resume may lose the samples in its shuffle buffers, and two random orders differ by chance."""
+SHARD_SAMPLES = 5
+"""With shards so small, resampling reaches nearly the same number of samples in any run."""
+
+
+@dataclass(frozen=True)
+class Case:
+    name: str
+    arguments: str
+    """For scripts/faulted.py."""
+    fault: str = "kill"
+    """After a preemption, the same line is given again."""
+    ranks: int = 1
+    options: str = ""
+    """zrun's own."""
+    resumes: bool = True
+    """Whether zrun's job must keep its work, since starting over would reach all samples too."""
+    exception: str = ""
+    """The manual's words for why zrun's job may see fewer samples."""
+
+
+# fmt: off
+CASES = [
+    Case("trainer-shuffle-buffer", "trainer buffer --finds-newest"),
+    Case("trainer-without-resume-code", "trainer own-stream --workers 2", "preemption", ranks=2),
+    Case("trainer-resampled", "trainer resampled --workers 2"),
+    Case("trainer-sampler", "trainer sampler --finds-newest", "preemption"),
+    Case("trainer-never", "trainer buffer --finds-newest", options="--set checkpoint.resume=never"),
+    Case("trainer-export", "trainer buffer --writes safetensors"),
+    Case("lightning-shuffled-shards", "lightning shards --workers 2"),
+    Case("lightning-with-resume-code", "lightning buffer --finds-newest", "preemption", ranks=2),
+    Case("lightning-without-snapshots", "lightning buffer", options="--set checkpoint.memory_every=off"),
+    Case("lightning-sampler", "lightning sampler", exception="shuffles its whole epoch without a seed"),
+    Case("plain-without-saves", "plain sampler --writes nothing", "preemption", resumes=False),
+    Case("plain-with-resume-code", "plain sampler --finds-newest"),
+    Case("plain-resume-option", "plain buffer", exception="restores the step, but not the position in the data"),
+    Case("plain-captured", "plain own-stream --writes nothing", options="--capture-loop"),
+    Case("plain-export", "plain buffer --writes weights", "preemption", resumes=False),
+    Case("plain-safetensors-export", "plain buffer --writes safetensors", resumes=False),
+]
+# fmt: on
+
+
+def write_shards(folder):
+    import webdataset
+
+    folder.mkdir()
+    with webdataset.ShardWriter(f"{folder}/%04d.tar", maxcount=SHARD_SAMPLES, verbose=0) as writer:
+        for number in range(SAMPLES):
+            writer.write({"__key__": f"sample{number}", "cls": number})
+
+
+def train(side, case):
+    """Take the job to its end, and return how many different samples its model has seen."""
+    launcher = f"torchrun --standalone --local-addr 127.0.0.1 --max-restarts 1 --nproc-per-node {case.ranks}"
+    variables = f"OMP_NUM_THREADS=1 FAULT={case.fault} LAUNCHER_PID=$$"
+    line = f"{variables} exec [zrun {case.options}] {launcher} faulted.py {case.arguments}"
+    final = side.folder / "final.pt"
+    if case.fault == "preemption":
+        side.start(line)
+        side.finish()
+        assert not final.exists()
+    side.start(line)
+    assert side.finish() == 0, side.stream("stderr").decode()
+    assert (side.root / "fault").exists()
+    return int(torch.load(final)["weight"].count_nonzero())
+
+
+def load_saves(side):
+    """Load every save in the output folder with its real reader, and return their suffixes."""
+    from safetensors.torch import load_file
+
+    paths = [path for path in side.folder.glob("out/**/*") if path.suffix in {".safetensors", ".pt", ".pth", ".ckpt"}]
+    for path in paths:
+        assert load_file(path) if path.suffix == ".safetensors" else torch.load(path, weights_only=False)
+    return {path.suffix for path in paths}
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def test_a_job_ends_no_worse_than_under_torchrun(sides, tmp_path, case):
+    write_shards(tmp_path / "shards")
+    bare, zrun = sides
+    bare_samples = train(bare, case)
+    zrun_samples = train(zrun, case)
+    print(f"{case.name}: {bare_samples} samples under torchrun, {zrun_samples} under zrun")
+    assert load_saves(zrun) >= load_saves(bare)
+
+    console = zrun.stream("stderr").decode()
+    assert ("resumed at step" in console) == case.resumes, console
+    assert (zrun_samples < bare_samples - TOLERANCE) == bool(case.exception), console
+    if case.exception:
+        assert any(risk["code"] == "batch-differs" for verdict in zrun.verdicts() for risk in verdict["resume_risks"])
+
+
+def test_the_manual_lists_each_exception():
+    assert [case.name for case in CASES if case.exception not in MANUAL.read_text()] == []
