@@ -107,7 +107,7 @@ def test_a_dead_task_ends_the_step_and_the_same_command_continues_the_run(unconf
     slurm.until("the stop", lambda: step.verdict()["state"] == "STOPPED", WITHIN_S)
 
     (tmp_path / "steps").write_text("1")
-    step.start(re.search(r"--resume=\S+", step.verdict()["hint"])[0])
+    step.start(f"--resume={step.verdict()['job']}")
     assert step.srun.wait(WITHIN_S) == 0, step.log.read_text()
     assert step.verdict()["state"] == "SUCCEEDED"
 

@@ -112,7 +112,7 @@ def test_a_job_that_started_over_says_so_and_counts_on_no_save():
     assert verdict["goodput"] < 0.1
     text = "\n".join(format_verdict(decode_status(verdict), "/run"))
     assert "attempt 2 started over from step 1" in text
-    assert "tell zrun how it resumes" in text
+    assert "the script would start over. zrun has found no resume option" in text
     assert "may not be exact" not in text
 
 

@@ -13,16 +13,16 @@ An attempt's `protection` is what its ranks have reported: the kind of loop, who
 state. `job.script_save` is the script's newest save, with the attempt that has made it.
 """
 
-import shlex
 from dataclasses import dataclass
 from typing import Final
 
+from zrun.core.resume_advice import advise_on_unused_save
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.decisions.job.recovery.script_saves import Use, has_loaded_since, use_of_script_save
 from zrun.decisions.job.state import Job
 from zrun.decisions.policy import Policy
 from zrun.spec.job import JobSpec
-from zrun.wire.report import Protection, ScriptSave
+from zrun.wire.report import Protection
 
 _SESSION_ADVICE: Final = "With a Session or a save adapter in the script, zrun can save the training."
 _NOT_IN_STATE: Final = {
@@ -186,7 +186,9 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
         obstacle = Obstacle.NOT_ACCEPTED
     elif save is not None:
         obstacle = Obstacle.IGNORED if use is Use.IGNORED else Obstacle.NO_KNOWN_WAY
-        advice = _suggest_arguments(spec, save, is_ignored=use is Use.IGNORED)
+        advice = advise_on_unused_save(
+            save.arguments, has_restart_args=bool(spec.restart.args), is_command=spec.torchrun is not None
+        )
     elif protection.loop == "no-optimizer":
         obstacle = Obstacle.NO_OPTIMIZER
         advice = "If the script can resume by itself, make its command do so."
@@ -197,18 +199,6 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
 
     path = save.path if save else ""
     return ResumePoint(ResumeKind.START, path=path, obstacle=obstacle, advice=advice, origin=job.script_origin)
-
-
-def _suggest_arguments(spec: JobSpec, save: ScriptSave, *, is_ignored: bool) -> str:
-    """Advise the user to name the arguments with which the script resumes. `save.arguments` is zrun's guess."""
-    # Name the setting as the user would write it: in a job file, or on a torchrun-style command line.
-    setting = "restart.args: " if spec.torchrun is None else "--restart-args="
-    if spec.restart.args:
-        return f"Check that {setting.rstrip(':= ')} makes the script load it."
-    lead_in = "Tell zrun how it resumes" if is_ignored else "If it needs an option for that, name it"
-    if not save.arguments:
-        return f"{lead_in}, with {setting.rstrip(':= ')}."
-    return f"{lead_in}, as in {setting}{shlex.quote(save.arguments)}."
 
 
 def _name_missing(job: Job, by_code: dict[str, str]) -> tuple[str, ...]:
