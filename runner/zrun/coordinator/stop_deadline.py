@@ -9,6 +9,7 @@ Without a known deadline, killing the ranks could waste a save that had time. `c
 """
 
 from collections.abc import Collection, Sequence
+from typing import Final
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
@@ -21,6 +22,9 @@ from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.transitions import Stage
 from zrun.wire.order import End
 from zrun.wire.report import JobReport
+
+_DEADLINE_ARRIVES_S: Final = 2.0
+"""The command sends its request at once, and the deadline only after Slurm has answered."""
 
 
 def find_new_deadline(job: JobRecord) -> float | None:
@@ -91,7 +95,7 @@ def check_unknown_deadline(
     step = max(row.step for row in rows)
     stop_step = watch.stop_steps.setdefault(state.attempt, step + 1)
     waited_s = now - watch.stops_seen_at.setdefault(state.attempt, now)
-    if _may_be_saving(rows) or not _has_unsaved_snapshot(state, reports):
+    if waited_s < _DEADLINE_ARRIVES_S or _may_be_saving(rows) or not _has_unsaved_snapshot(state, reports):
         return
     if any(node.stopped_at is not None for node in members(state)):
         return  # the ranks have saved, and run the script's own handler
