@@ -20,7 +20,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import held_files, own_errors
+from zrun.restart.script_saves import held_files, own_errors, refused_classes
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
@@ -183,6 +183,11 @@ def _judge_end(tracker: Tracker, error: BaseException | None) -> BaseException |
         own_errors.record(tracker.ledger, failure, tracker.paused)
         tracker.earlier_output_handler.set_up_passed()
         return None
+
+    if failure is not None and (explanation := refused_classes.explain(failure)):
+        tracker.earlier_output_handler.set_up_passed()
+        # The job may be able to go on without this save, as without an export.
+        return tracker.handover.trial.refusal(failure, has_read=True) or explanation
 
     replacement_error = tracker.earlier_output_handler.script_ended(error, resumption) or resumption.script_ended(error)
     if replacement_error is not None:

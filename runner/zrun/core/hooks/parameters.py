@@ -25,7 +25,8 @@ _BY_MODULE: Final = {
         "profiler.profile.stop": "_",
     },
     "torch.amp.grad_scaler": {"GradScaler.step": "_, optimizer, ..."},
-    "torch.serialization": {"save": "obj, f, ..."},
+    "torch.serialization": {"save": "obj, f, ...", "load": "f, ..."},
+    "torch.distributed.checkpoint.state_dict_saver": {"_save_state_dict": "state_dict, storage_writer, ..."},
     "torch.utils.data": {"BatchSampler.__iter__": "_", "DistributedSampler.__iter__": "_"},
     "torch.utils.data.dataloader": {
         "_BaseDataLoaderIter._next_index": "_",

@@ -509,6 +509,15 @@ _TORCH: Final = (
         hooks=(Hook("save", "Reports the phase `save`"),),
     ),
     Feature(
+        "safe-globals",
+        modules=("torch.serialization",),
+        installer="restart.script_saves.safe_globals:install",
+        without="a script cannot resume from a checkpoint with an `argparse.Namespace`, unless it allows that class",
+        hooks=(Hook("load", "Allows `argparse.Namespace` in the job's own checkpoint, only after a restart"),),
+        needs=("checkpoint-tracking",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "child-saves",
         modules=("torch.serialization",),
         installer="restart.child_saves.hooks:install",
@@ -537,7 +546,10 @@ _TORCH: Final = (
         without=(
             "a save of `async_save` gets the step at which its writing begins, and is not seen if a process writes it"
         ),
-        hooks=(Hook("async_save", "Gives the save the step of the call, and notes when it is complete"),),
+        hooks=(
+            Hook("async_save", "Gives the save the step of the call, and notes when it is complete"),
+            Hook("_save_state_dict", "Notes whether the save has weights and an optimizer's state", required=False),
+        ),
         needs=("checkpoint-tracking",),
         layer=Layer.RESTART,
     ),

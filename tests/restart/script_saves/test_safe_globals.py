@@ -1,0 +1,71 @@
+"""A restart may load the Namespace in the checkpoint that zrun has passed, and nothing else that torch refuses."""
+
+import argparse
+import pickle
+import shutil
+from fractions import Fraction
+from pathlib import Path
+
+import pytest
+import torch
+from tests.support.restart.handover import parse
+from tests.support.restart.verification import start
+from tests.worker.hooked import install
+
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.restart.script_saves import hooks, restart_args
+
+__all__ = ["install", "parse", "start"]
+
+OPTIONS = argparse.Namespace(rate=0.1)
+
+
+@pytest.fixture
+def restart(start, install, parse):
+    def restart(options, *, is_export=False, **settings):
+        first = start(1).train(2)
+        optimizer = None if is_export else first.optimizers[0].state_dict()
+        torch.save({"model": first.model.state_dict(), "optimizer": optimizer, "options": options}, "last.pt")
+        second = start(2, **settings)
+        install(second.rank, "safe-globals")
+        restart_args.extra_arguments(second.rank)
+        parse(("--resume", {}))
+
+    return restart
+
+
+@pytest.mark.parametrize("arguments", [[], ["--from={checkpoint}"]])
+def test_a_namespace_is_allowed_only_in_the_jobs_own_checkpoint(restart, capfd, arguments):
+    restart(OPTIONS, restart_args=arguments)
+    assert torch.load("last.pt")["options"] == OPTIONS
+    assert "allowed argparse.Namespace" in capfd.readouterr().err
+    with Path("last.pt").open("rb") as file:
+        assert torch.load(file)["options"] == OPTIONS
+    with pytest.raises(pickle.UnpicklingError):
+        torch.load(shutil.copy("last.pt", "other.pt"))
+
+
+@pytest.mark.parametrize("settings", [{"resume": "never"}, {"disable_hooks": ["safe-globals"]}])
+def test_nothing_is_allowed_if_zrun_passes_no_checkpoint_or_the_hook_is_off(restart, settings):
+    restart(OPTIONS, **settings)
+    with pytest.raises(pickle.UnpicklingError):
+        torch.load("last.pt")
+
+
+def test_the_scripts_own_permission_stays(restart, capfd):
+    restart(OPTIONS)
+    with torch.serialization.safe_globals([argparse.Namespace]):
+        torch.load("last.pt")
+        assert argparse.Namespace in torch.serialization.get_safe_globals()
+    assert "allowed argparse" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("is_export", "code"), [(False, ErrorCode.CLASS_REFUSED), (True, ErrorCode.OPTION_REFUSED)])
+def test_another_class_is_named_and_ends_the_job_unless_the_save_is_an_export(restart, is_export, code):
+    restart(argparse.Namespace(rate=Fraction(1, 10)), is_export=is_export)
+    with pytest.raises(pickle.UnpicklingError) as raised:
+        torch.load("last.pt")
+    assert argparse.Namespace not in torch.serialization.get_safe_globals()
+    refusal = hooks.refusal(raised.value)
+    assert refusal.code is code
+    assert "fractions.Fraction" in str(refusal)
