@@ -4,7 +4,8 @@ zrun watches the script's file operations, and records them in the *ledger*: an 
 directory, which later attempts replay. A *save* is the files that the ranks write between two steps.
 
     hooks.py, native_files.py   turn file operations into the events of file_events.py
-    tracker.py                  passes those to the other parts; start here
+    contents.py                 tells whether a saved value has weights and an optimizer's state
+    tracker.py                  passes the events to the other parts; start here
     recording/                  records the saves, and preserves those that a restart would destroy
     announcements/              tells the agent when a save is complete
     latest.py                   finds the newest complete save of the earlier attempts

@@ -22,7 +22,7 @@ from typing import Final
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.saves import FULL, OCCASIONAL, Save, extra_files, find_missing_file, pattern
-from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
+from zrun.formats.script_saves.separate_saves import can_do_without, narrow_to_checkpoint
 from zrun.restart.script_saves.save_names import names_of
 
 PLACEHOLDER: Final = re.compile(r"\{(checkpoint|dir|step)\}")
@@ -180,7 +180,8 @@ def is_export(save: Save) -> bool:
 
 def holds_less(save: Save, other: Save) -> bool:
     """Whether `newest_complete` would prefer the older save `other`, as far as that shows without reading files."""
-    if not set(other.state_files).isdisjoint(save.state_files):
+    overwritten_files = set(other.state_files).intersection(save.state_files)
+    if overwritten_files and not can_do_without(other, overwritten_files):
         return False  # it has replaced the other one
     if is_export(save) and _is_unseen_dcp(other):
         return True

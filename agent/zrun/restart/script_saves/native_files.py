@@ -7,10 +7,11 @@ While the tracker is paused, it ignores file events. `hooks.current()` then retu
 `hooks.installed_tracker()`.
 """
 
+import io
 import os
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
@@ -24,6 +25,8 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 
 _Examine = Callable[[Any, contents.Trained], Holds]
+_MAX_BUFFERS: Final = 4
+"""How many saves into memory are examined between two steps. A script may serialize each of its results that way."""
 
 
 def install_torch(patches: Patches, rank: RankContext) -> None:
@@ -43,6 +46,21 @@ def install_safetensors(patches: Patches, _rank: RankContext) -> None:
 def install_dcp(patches: Patches, _rank: RankContext) -> None:
     if (tracker := hooks.installed_tracker()) is not None:
         patches.observe("async_save", partial(_async_save, tracker), tracker.guard)
+        patches.observe("_save_state_dict", partial(_save_shards, tracker), tracker.guard)
+
+
+def _save_shards(
+    tracker: Tracker, /, state_dict: Any, storage_writer: Any, *_args: Any, **_kwargs: Any
+) -> dynamo.Observation:
+    """Observe a save of DCP, which runs at the `yield`, and tell the recorder what its shards hold."""
+    folder = real_path(getattr(storage_writer, "path", None))
+    if not tracker.is_tracking_thread or folder is None:
+        return
+    # DCP also saves objects that zrun cannot look into. So if nothing is found, the contents stay unknown.
+    if state_parts := _find_state_parts(tracker, state_dict, contents.contents_of):
+        tracker.recorder.contents_of_shards[folder] = state_parts
+        yield
+        tracker.recorder.contents_of_shards.pop(folder, None)
 
 
 def _async_save(tracker: Tracker, /, *_args: Any, **kwargs: Any) -> Generator[None, Any, None]:
@@ -85,7 +103,18 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
     with tracker.paused():
         with tracker.guard:
             _report_save(tracker, value, file, examine)
-        return write()
+        result = write()
+        if isinstance(file, io.BytesIO) and isinstance(value, dict):
+            with tracker.guard:
+                _note_buffer(tracker, value, file)
+        return result
+
+
+def _note_buffer(tracker: Tracker, value: object, buffer: io.BytesIO) -> None:
+    """Remember what a save into memory holds. `Fabric.save` then copies it into a temporary file, and renames that."""
+    buffers = tracker.recorder.buffers
+    if len(buffers) < _MAX_BUFFERS:
+        buffers.append((buffer.tell(), _find_state_parts(tracker, value, contents.contents_of)))
 
 
 def _report_save(tracker: Tracker, value: object, file: object, examine: _Examine) -> None:

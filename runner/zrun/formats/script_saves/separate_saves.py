@@ -13,6 +13,7 @@ they are clearly a further save, such as a best model or an export.
 Of a Save, `files` still exist, `lost_files` were later replaced or deleted, and `layout` are all that it had.
 """
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -26,7 +27,7 @@ def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
 
     `saves` are the script's known saves, which show what folders belong to one save alone.
     """
-    if _has_lost_only_exports(save):
+    if can_do_without(save, save.lost_files):
         save = replace(save, lost_files=set())
     is_in_one_folder = len({path.parent for path in (*save.files, *save.lost_files)}) < 2
     if is_in_one_folder:
@@ -54,11 +55,15 @@ def narrow_to_checkpoint(save: Save, saves: Sequence[Save]) -> Save:
     return replace(save, files=inside, lost_files={path for path in save.lost_files if path.is_relative_to(root)})
 
 
-def _has_lost_only_exports(save: Save) -> bool:
-    """Whether one file with all the state is left, as of `step-20.pt` and an `ema.pt` that was written again."""
-    if {save.contents_by_file.get(path) for path in save.lost_files} != {Holds.WEIGHTS}:
+def can_do_without(save: Save, files: set[Path]) -> bool:
+    """Whether `files` are exports beside a file or a folder with all the state, as `ema.pt` is beside `step-20.pt`."""
+    if {save.contents_by_file.get(path) for path in files} != {Holds.WEIGHTS}:
         return False
-    return [save.contents_by_file.get(path) for path in save.state_files] == [FULL]
+    rest = [path for path in save.state_files if path not in files]
+    if not any(_has_weights(save, path) for path in rest) or not any(_has_optimizer(save, path) for path in rest):
+        return False
+    checkpoint = os.path.commonpath(rest)
+    return not any(path.is_relative_to(checkpoint) for path in files)
 
 
 def _has_optimizer(save: Save, path: Path) -> bool:

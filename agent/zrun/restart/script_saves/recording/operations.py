@@ -128,7 +128,9 @@ class FileOperations:
             if path in self._earlier or path in self._recorder.save_ids_by_path:
                 self._rename_listed_file(path, new_path)
             else:  # written under a temporary name, or by another rank
-                self._recorder.record_file(new_path, file_types.kind_of_name(new_path), known=replaces_earlier_file)
+                kind = file_types.kind_of_name(new_path)
+                holds = self._recorder.contents_of_copy(file) if kind is Kind.STATE else None
+                self._recorder.record_file(new_path, kind, known=replaces_earlier_file, holds=holds)
 
     def _rename_listed_file(self, path: Path, new_path: Path) -> None:
         if path in self._earlier:

@@ -39,6 +39,10 @@ class SaveRecorder:
         """For each file that this process has saved, the attempt and step of its weights, or None if unknown."""
         self.unfinished_save_steps: set[int] = set()
         """A save after step 100 stays in here at least until step 101 is complete."""
+        self.contents_of_shards: dict[Path, Holds] = {}
+        """What torch.distributed.checkpoint is saving at the moment, by folder."""
+        self._buffers: list[tuple[int, Holds | None]] = []
+        self._buffers_step = 0
         self.open_save = OpenSave(rank)
         """Shows the agent that a save is in progress."""
         self._state_folder: Path | None = None
@@ -91,6 +95,8 @@ class SaveRecorder:
         if not kind or not may_be_save:
             return
 
+        if path.suffix == ".distcp":
+            holds = self.contents_of_shards.get(path.parent)
         async_save = self._find_async_save(path)
         save = async_save.id if async_save else self._current_save()
         self.save_ids_by_path[path] = save
@@ -105,6 +111,21 @@ class SaveRecorder:
             self._record_weights(save)
         if self._state_folder is not None:
             self.open_save.file_opened()
+
+    @property
+    def buffers(self) -> list[tuple[int, Holds | None]]:
+        """The size and the contents of what `torch.save` has written into memory since the last step."""
+        if self._buffers_step != self._training.step:
+            self._buffers_step = self._training.step
+            self._buffers = []
+        return self._buffers
+
+    def contents_of_copy(self, file: Path) -> Holds | None:
+        """Return what a complete file holds, if it has the exact size of one of the `buffers`."""
+        try:
+            return dict(self.buffers).get(file.stat().st_size) if self.buffers else None
+        except OSError:
+            return None
 
     def _current_save(self) -> SaveId | None:
         """Return the save whose weights a file written now would hold, or None if that is unknown."""
