@@ -67,7 +67,8 @@ def is_network(folder: Path) -> bool:
 def is_on_container_root(folder: Path, proc: Path = PROC) -> bool:
     """Whether the folder is on a container's own root file system, and so on none of its volumes."""
     real = folder.resolve()
-    is_layered = is_subfolder = False
+    is_layered = False
+    is_subfolder = False
     for line in read_or_empty(proc / "self/mountinfo").splitlines():
         source_folder, mount_point = line.split()[3:5]
         if mount_point == "/":

@@ -114,7 +114,8 @@ def _read_cpu_nodes(proc: Path) -> Iterator[Memory]:
         if (_NUMA_NODES / "has_memory").read_text() == (_NUMA_NODES / "has_cpu").read_text():
             return
 
-        free = total = 0
+        free = 0
+        total = 0
         for node in _NUMA_NODES.glob("node[0-9]*"):
             if (node / "cpulist").read_text().strip():
                 # A line is `Node 0 MemFree: 1024 kB`. There is no MemAvailable, so add what the kernel can free.
