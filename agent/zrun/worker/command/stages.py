@@ -139,7 +139,7 @@ def _would_change_output(context: CommandContext) -> bool:
         return True
 
     # In `score=$(python score.py 2>&1)`, a shell above the program reads its stderr.
-    stderr = _stream(os.getpid(), 2)
+    stderr = _stream(os.getppid(), 2)  # this fork has discarded its own
     ancestors = procfs.ancestors(os.getpid())
     callers = ancestors[: ancestors.index(context.host_pid)]
     return stderr.startswith("pipe:") and any(stderr in _inputs(pid) for pid in callers)

@@ -54,7 +54,7 @@ def used_names(source: str) -> set[str]:
 
     After `import transformers as hf`, the expression `hf.Trainer` gives `transformers.Trainer`.
     """
-    variables = {}
+    variables: dict[str, str] = {}
     for module, name_list in _IMPORT.findall(source):
         variables |= {_package_of(name): _qualify(module, _package_of(name)) for name in _NAME.findall(name_list)}
         variables |= {alias: _qualify(module, name) for name, alias in _ALIAS.findall(name_list)}
