@@ -23,8 +23,10 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.run_dir import RunFolder
 from zrun.formats import set_ups
+from zrun.restart.script_saves.hooks import installed_tracker
 from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
+from zrun.watch.script_hooks import script_hooks_of
 
 _LARGEST_BYTES: Final = 1 << 16
 """A larger file holds data, and may take long to rewrite."""
@@ -45,7 +47,9 @@ class _Version(NamedTuple):
 def install(patches: Patches, rank: RankContext) -> None:
     files = rank.part(SetUpFiles)
     if files.earlier_set_ups:
-        patches.on_audit_events(files.guard.wrap(files.before_open))
+        # Only the script's reads count. Before it starts, zrun reads the same files to look for edits.
+        before_open = files.guard.wrap(files.before_open)
+        script_hooks_of(rank).start_callbacks.append(lambda _: patches.on_audit_events(before_open))
         rank.pollers.append(files.poll)
 
 
@@ -85,6 +89,8 @@ class SetUpFiles:
             return
         if isinstance(name, int) or os.fsdecode(name).endswith((".py", ".pyc")):
             return
+        if (tracker := installed_tracker()) is not None and tracker.is_paused:
+            return  # zrun's own operation, such as the backup of a file that rank 0 is about to rewrite
         with suppress(OSError, ValueError):  # the script's own call reports that
             if flags & (os.O_WRONLY | os.O_RDWR):
                 if self._old_contents:  # this rank knows of its own change

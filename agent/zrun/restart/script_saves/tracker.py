@@ -136,8 +136,11 @@ class Tracker:
     @property
     def is_tracking_thread(self) -> bool:
         """Whether to report this thread's file operations. A forked child, such as a loader worker, reports none."""
-        is_paused = getattr(self._thread, "paused", False)
-        return not (self._training.uses_session or self.rank.is_forked_child or self.guard.disabled or is_paused)
+        return not (self._training.uses_session or self.rank.is_forked_child or self.guard.disabled or self.is_paused)
+
+    @property
+    def is_paused(self) -> bool:
+        return getattr(self._thread, "paused", False)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
