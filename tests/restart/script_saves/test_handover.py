@@ -165,7 +165,7 @@ def test_one_error_does_not_make_a_script_start_over_that_resumes_from_its_expor
         assert refuse(RuntimeError(message)) == code
 
 
-@pytest.mark.parametrize("first_error", [NotADirectoryError("last.pth"), ValueError("once more")])
+@pytest.mark.parametrize("first_error", [NotADirectoryError("out/last.pth"), ValueError("once more")])
 def test_each_value_is_tried_once_in_a_launch(start, parse, first_error):
     with_checkpoint(start(1))
     tried = []
@@ -177,6 +177,19 @@ def test_each_value_is_tried_once_in_a_launch(start, parse, first_error):
         ("latest", ErrorCode.OPTION_EXHAUSTED),
         ("out/last.pth", ErrorCode.OPTION_REFUSED),
     ]
+
+
+def test_one_error_does_not_end_a_job_whose_option_has_worked(start, parse):
+    flag = ("--resume", {"action": "store_true"})
+    with_checkpoint(start(1))
+    second = start(2)
+    parse(flag)
+    second.model.load_state_dict(torch.load("out/last.pth")["model"])
+    second.train(2)
+    for number, code in ((3, ErrorCode.OPTION_REFUSED), (4, ErrorCode.OPTION_EXHAUSTED)):
+        start(number)
+        parse(flag)
+        assert refuse(FileNotFoundError(Path("out/last.pth").absolute())) == code
 
 
 def test_an_unrelated_error_does_not_use_up_the_right_value(start, parse):

@@ -22,9 +22,12 @@ from zrun.restart.script_saves import contents, hooks
 
 __all__ = ["install", "parse", "start"]
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:The `srun` command", "ignore:`torch.jit.script", "ignore:Detected an existing checkpoint"
-)
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings(
+        "ignore:The `srun` command", "ignore:`torch.jit.script", "ignore:Detected an existing checkpoint"
+    ),
+]
 
 LIBRARIES = {
     "save_state": "accelerate",

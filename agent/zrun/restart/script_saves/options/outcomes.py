@@ -4,9 +4,9 @@ from collections import defaultdict
 from typing import Final
 
 from zrun.core import env
+from zrun.core.states import FaultClass
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import own_errors
-from zrun.restart.script_saves.earlier_output.retries import RetryStage
 from zrun.restart.script_saves.option_tries import TryOutcome
 
 FILLED: Final = "option"
@@ -46,7 +46,7 @@ def _outcome(entries: list[Entry], saved_step: int | None, *, next_cause: str) -
         return TryOutcome.TRAINED
     if saved_step is not None and has_opened(entries, saved_step):
         return TryOutcome.OPENED
-    if any(entry["event"] == "set-up-failed" and entry["stage"] == RetryStage.ASIDE for entry in entries):
+    if "set-up-failed" in events and next_cause.endswith(FaultClass.REFUSAL):
         return TryOutcome.FOLDER_SUSPECTED
     return TryOutcome.DIED if next_cause.endswith(("crash", "hang")) else TryOutcome.STOPPED
 

@@ -122,7 +122,8 @@ class OptionTrial:
         """Identify the lines that have raised. Return "" if the script has exited, or its error names the save."""
         if error is None or isinstance(error, SystemExit) or self._checkpoint is None:
             return ""
-        if re.search(rf"\b{re.escape(Path(self._checkpoint.path).name)}\b", message_of(error)):
+        name = re.escape(Path(self._checkpoint.path).name)
+        if re.search(rf"[/']{name}\b", message_of(error)):  # as a path, since "out of memory" names no folder
             return ""
         lines = [(frame.name, frame.line) for frame in traceback.extract_tb(error.__traceback__)]
         return hashlib.sha256(ascii((type(error).__name__, lines)).encode()).hexdigest()[:16]
@@ -130,10 +131,13 @@ class OptionTrial:
     def _may_repeat_first_value(self, place: str) -> bool:
         """Whether the round's first try may have failed by chance, which must not end a job.
 
-        That is so if its error has not named the save, and has not come again. `place` is that of this attempt's error.
+        That is so if the value has worked before, or if its error has not named the save and has not come again.
+        `place` is that of this attempt's error.
         """
         if self._is_untried_export or self._try.failed >= self._count:
             return False
+        if TryOutcome.TRAINED in self._outcomes:
+            return True
         places = [*outcomes.places_of_failures(self._entries), {place}]
         first, *later = places[-self._try.failed - 1 :]
         return "" not in first and all(map(first.isdisjoint, later))
