@@ -32,6 +32,8 @@ class Case:
     """Whether zrun's job must keep its work, since starting over would reach all samples too."""
     exception: str = ""
     """The manual's words for why zrun's job may see fewer samples."""
+    warning: str = ""
+    """The words in which zrun must then say so."""
 
 
 # fmt: off
@@ -45,10 +47,10 @@ CASES = [
     Case("lightning-shuffled-shards", "lightning shards --workers 2"),
     Case("lightning-with-resume-code", "lightning buffer --finds-newest", "preemption", ranks=2),
     Case("lightning-without-snapshots", "lightning buffer", options="--set checkpoint.memory_every=off"),
-    Case("lightning-sampler", "lightning sampler", exception="shuffles its whole epoch without a seed"),
+    Case("lightning-sampler", "lightning sampler", exception="shuffles its whole epoch without a seed", warning="may repeat some and omit others"),
     Case("plain-without-saves", "plain sampler --writes nothing", "preemption", resumes=False),
     Case("plain-with-resume-code", "plain sampler --finds-newest"),
-    Case("plain-resume-option", "plain buffer", exception="restores the step, but not the position in the data"),
+    Case("plain-resume-option", "plain buffer", exception="restores the step, but not the position in the data", warning="its stream may have begun again"),
     Case("plain-captured", "plain own-stream --writes nothing", options="--capture-loop"),
     Case("plain-export", "plain buffer --writes weights", "preemption", resumes=False),
     Case("plain-safetensors-export", "plain buffer --writes safetensors", resumes=False),
@@ -107,8 +109,7 @@ def test_a_job_ends_no_worse_than_under_torchrun(sides, tmp_path, case):
     console = zrun.stream("stderr").decode()
     assert ("resumed at step" in console) == case.resumes, console
     assert (zrun_samples < bare_samples - TOLERANCE) == bool(case.exception), console
-    if case.exception:
-        assert any(risk["code"] == "batch-differs" for verdict in zrun.verdicts() for risk in verdict["resume_risks"])
+    assert case.warning in console
 
 
 def test_the_manual_lists_each_exception():

@@ -9,7 +9,7 @@ from tests.support.restart.verification import FEATURES, start
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader, IterableDataset
 
-from zrun.formats.step_records import StepRecord
+from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify.repeated_steps import RepeatedSteps
 from zrun.restart.verify.results import Agreed, Risk
 
@@ -117,3 +117,20 @@ def test_what_the_content_says_about_a_resume(start, rows, collate, expected):
     train(second, loader(rows, collate_fn=collate))
     results = RepeatedSteps(second.rank, 3, {}, [1]).compare_until(StepRecord(6))
     assert [getattr(result, "risk", result) for result in results] == expected
+
+
+@pytest.mark.parametrize("skipped", [0, 3])
+def test_a_risk_says_if_a_stream_that_does_not_repeat_may_have_begun_again(start, skipped):
+    first = start(1)
+    batches = iter(loader(collate_fn=augment))
+    train(first, islice(batches, 3))
+    train(first.save(), batches)
+
+    second = start(2).load()
+    train(second, islice(loader(collate_fn=augment), skipped, skipped + 1))
+    before = StepRecord(4)
+    before.add({Part.GENERATORS: {"torch": 1}})
+    now = StepRecord(4)
+    now.add({Part.GENERATORS: {"torch": 2}})
+    (risk,) = RepeatedSteps(second.rank, 3, {4: before}, [1]).compare_until(now)
+    assert ("may have begun again" in risk.what) == (skipped == 0)

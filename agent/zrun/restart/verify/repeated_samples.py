@@ -13,7 +13,7 @@ from zrun.core import env
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RankRecord
 from zrun.restart.verify.repeated_stream import RepeatedStream
-from zrun.restart.verify.results import FoundRisk, Result, Risk
+from zrun.restart.verify.results import FoundRisk, Result, Risk, hint_for
 from zrun.watch.rank.context import RankContext
 
 _ORDER_HINT: Final = (
@@ -21,6 +21,10 @@ _ORDER_HINT: Final = (
     "resume skip the batches that it has already used."
 )
 _STREAM_HINT: Final = f"Unless just a random augmentation differs, samples may be repeated or omitted. {_ORDER_HINT}"
+_RESTARTED_HINT: Final = (
+    "The loader has not skipped the trained batches. Unless the stream finds its position or resamples, the training "
+    "repeats its first samples, and may never reach its last."
+)
 
 
 class RepeatedSamples:
@@ -71,6 +75,18 @@ class RepeatedSamples:
         effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
         return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
 
+    def mention_restarted_stream(self, found: FoundRisk, step: int, new_batches: RankRecord) -> FoundRisk:
+        """Add to a step's risk that its batch has come earlier in the loader's pass than before, if it has.
+
+        That alone is no risk, because the batches also count from 1 if the script has moved the stream itself.
+        """
+        if not 0 < _position_in_stream(new_batches, step) < _position_in_stream(self.earlier_batches, step):
+            return found
+        return found._replace(
+            what=f"{found.what}, and its stream may have begun again",
+            hint=f"{_RESTARTED_HINT} {found.hint or hint_for(found.risk)}",
+        )
+
     def _steps_before_save(self, repeated_step: int) -> list[int]:
         """Return the steps that the epoch of `repeated_step` had taken before the save."""
         passes = self.earlier_batches.loader_pass_by_step
@@ -98,3 +114,10 @@ class RepeatedSamples:
         # Only rank 0's samples were counted, and other ranks may have repeated more.
         amount = f"at least {count}" if rank.world_size > 1 else count
         return [FoundRisk(Risk.BATCH_DIFFERS, f"after the resume, this epoch repeats {amount} samples", _ORDER_HINT)]
+
+
+def _position_in_stream(record: RankRecord, step: int) -> int:
+    """Return the number of the step's last batch in its pass over a stream, or 0 if it has read no stream."""
+    return max(
+        (part.number for batch in record.steps.get(step, ()) for part in record.stream_batches(batch)), default=0
+    )

@@ -96,7 +96,12 @@ class RepeatedSteps:
             # The step's samples were recorded, but proved nothing. The cause, such as another number of ranks or a
             # prefetcher that reads ahead of the steps, will affect the later steps too.
             self._stop_comparing_samples()
-        return self._conclude(comparison)
+        return [
+            self._samples.mention_restarted_stream(result, step, new_batches)
+            if isinstance(result, FoundRisk)
+            else result
+            for result in self._conclude(comparison)
+        ]
 
     def compare_values(self, now: StepRecord) -> list[Result]:
         """Compare single measurements as they arrive, such as a loss. A Session uses this, not `compare_until`."""
