@@ -59,7 +59,7 @@ def find_reason_to_keep_job(folder: CommandFolder) -> str:
     """Return why the task's own job cannot be discarded, or "" if it has done nothing but start this process."""
     rank = armed_rank()
     if rank is None or rank.command is None:
-        return "zrun has not watched it from there; put `zrun` directly in front of its `python`"
+        return "another program has started it; to avoid that, put `zrun` directly in front of its `python`"
     if rank.attempt > 1 or folder.has_launched():
         return "a task's own job has run something before"
     try:
