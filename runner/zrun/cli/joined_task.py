@@ -4,7 +4,9 @@ The command then does the work of a takeover process (takeover.py). So the joine
 exit status in whichever way its tasks have joined.
 """
 
+import json
 import os
+import shutil
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -31,9 +33,12 @@ def run_joined_task(joins: task_job.TaskJoins, own_spec: JobSpec) -> int:
         folder = CommandFolder(Path(stack.enter_context(make_temporary_folder("zrun-command-"))))
         _continue_command(CommandFolder(Path(request.command_folder)), folder, own_spec)
         context = folder.context()
+        own_variables = env.select((env.CONSOLE, env.EXIT_DIR, *own_spec.secret_names))
+        if request.new_paths_file:
+            new_paths_file = shutil.copy(request.new_paths_file, str(folder.path))
+            own_variables[env.INHERITED] = json.dumps({env.TASK_FOLDERS: new_paths_file})
         task_job.discard(joins, stack)
 
-        own_variables = env.select((env.CONSOLE, env.EXIT_DIR, *own_spec.secret_names))
         env.replace_all(request.variables | own_variables)
         if request.is_running:
             env.put(env.TASK_JOB, joins.folder.job)

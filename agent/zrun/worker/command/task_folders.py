@@ -1,7 +1,7 @@
 """Records the files and folders that a task of srun creates before it starts again.
 
-When srun's tasks join into one job, each runs its script a second time (tasks.py). A script that demands a new output
-folder would then fail, because its first start has created that folder.
+When srun's tasks join into one job, each may have to run its script a second time (tasks/). A script that demands a new
+output folder would then fail, because its first start has created that folder.
 
 So the first start records what it creates, and `write_new_paths` lists that in a file, which ZRUN_TASK_FOLDERS names.
 Until the second start reaches its process group, restart/script_saves/earlier_output treats those paths like the output
@@ -21,11 +21,13 @@ _MAX_PATHS: Final = 10_000
 """Limits the record, because a task that never creates a process group goes on recording until it exits."""
 _was_new: Final[dict[str, bool]] = {}
 """For each path that the script has tried to create, whether it was missing before the first try."""
+_hooks: Final[list[Patches]] = []
 
 
 def record(hooks: Patches) -> None:
     """Begin to record the paths that this process creates."""
     hooks.on_audit_events(_on_file_event)
+    _hooks.append(hooks)
 
 
 def _on_file_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -46,10 +48,12 @@ def _on_file_event(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def write_new_paths(private_folder: Path) -> dict[str, str]:
-    """Write the list of new paths, except zrun's own, and return the environment variable that names it.
+    """Stop recording. Write the list of new paths, except zrun's own, and return the variable that names it.
 
     A failed write is ignored, because the other tasks are already starting again and need this one.
     """
+    while _hooks:
+        _hooks.pop().remove()
     places = env.select((env.RUN_DIR, env.SPOOL_DIR, env.ATTEMPT_DIR, env.SHM_DIR)).values()
     zruns_folders = tuple(f"{os.path.realpath(place)}/" for place in (str(private_folder), *places))
     file = private_folder / f"folders-{os.getpid()}.json"

@@ -37,6 +37,7 @@ class JoinRequest:
         command_folder: The path of the rank's CommandFolder.
         local_folders: The own job's folders outside its run directory.
         is_running: The script has begun, and its process is to go on.
+        new_paths_file: Lists what the script has created, in case the job starts it again after all. It may be "".
 
     """
 
@@ -45,6 +46,7 @@ class JoinRequest:
     command_folder: str
     local_folders: list[str]
     is_running: bool
+    new_paths_file: str
 
 
 def listen(job: str, program: str) -> socket.socket | None:

@@ -1,6 +1,6 @@
 """Remembers the files and folders that a script has created under srun, before zrun started it a second time.
 
-The tasks of srun become one job at their first process group, and each then runs its script again from the top. The
+The tasks of srun become one job at their first process group, and may then run their script again from the top. The
 script may now stumble over its own output, as with `os.mkdir("out")`. So each task lists what its *first start* has
 created, in the file that the variable TASK_FOLDERS names (worker/command/task_folders.py).
 

@@ -26,15 +26,15 @@ from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext, armed_rank, open_writers
-from zrun.worker.command import stand_in
+from zrun.worker.command import stand_in, task_folders
 from zrun.worker.spawned.new_workers import find_tracker
 
 _JOB_VARIABLES: Final = (env.JOB, env.NAME, env.RUN_DIR, env.CHECKPOINT_DIR)
 """The public variables that change with the job."""
 _COMMAND_VARIABLES: Final = (env.COMMAND, env.COMMAND_DIR, env.INVITATION, env.DESCRIPTORS)
 """A command's rank has these, and a rank of the joined job does not."""
-_BOOTSTRAP_VARIABLES: Final = (env.VARIABLES, env.IGNORED_SIGNALS)
-"""A rank's bootstrap applies these, and drops them."""
+_SET_UP_VARIABLES: Final = (env.VARIABLES, env.IGNORED_SIGNALS, env.TASK_FOLDERS)
+"""A rank has dropped these by its first process group."""
 
 
 def find_obstacle(folder: CommandFolder) -> str:
@@ -124,6 +124,7 @@ def _make_request(
         command_folder=str(folder.path),
         local_folders=[env.get(env.SHM_DIR), str(Path(env.get(env.SPOOL_DIR)).parent)],
         is_running=is_running,
+        new_paths_file=task_folders.write_new_paths(folder.path).get(env.TASK_FOLDERS, "") if is_running else "",
     )
 
 
@@ -156,7 +157,7 @@ def _adopt_variables(new_variables: Mapping[str, str], at_start: Mapping[str, st
     for name, value in new_variables.items():
         if name.startswith("ZRUN_") or name not in known_names:
             env.put(name, value)
-    for name in (*_COMMAND_VARIABLES, *_BOOTSTRAP_VARIABLES):
+    for name in (*_COMMAND_VARIABLES, *_SET_UP_VARIABLES):
         env.drop(name)
 
 
