@@ -55,8 +55,10 @@ def describe_trained(optimizers: Sequence[Any]) -> Trained | None:
 def _state_names(optimizer: Any) -> Iterable[frozenset[str]]:
     """Yield the names of each parameter's state, without scalars such as `step`."""
     states = getattr(optimizer, "state", None)
+    if not isinstance(states, dict):
+        return
     # The dicts are copied, because this may be a background thread.
-    for state in list(states.values()) if isinstance(states, dict) else ():
+    for state in list(states.values()):
         if isinstance(state, dict):
             yield frozenset(str(name) for name, value in state.copy().items() if getattr(value, "ndim", 0))
 
@@ -112,13 +114,13 @@ def _find_state_names(names: Iterable[object], trained: Trained) -> set[str]:
     All of a parameter's state must be there, since a short name such as `v` may also be that of a layer.
     """
     strings = [name for name in names if isinstance(name, str)]
-    found: set[str] = set()
+    saved_names: set[str] = set()
     for state_names in trained.state_names:
         words = [re.compile(rf"(?<![A-Za-z]){re.escape(name)}(?![A-Za-z])") for name in state_names]
         matches = [list(filter(word.search, strings)) for word in words]
         if all(matches):
-            found.update(*matches)
-    return found
+            saved_names.update(*matches)
+    return saved_names
 
 
 def _weights_among(shapes: list[Shape], trained: Trained) -> Holds:
