@@ -77,6 +77,7 @@ class Sources:
 
     def move_to(self, record: Path, *, marks_new_files: bool) -> None:
         """Continue in another run directory, and write there what is known so far."""
+        self._storage.finish()  # a later write would bring the old directory back
         self._record = record
         self._marks_new_files = marks_new_files
         self._run = RunFolder(record.parents[1])

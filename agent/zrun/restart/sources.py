@@ -42,7 +42,8 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         named_files = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
         # Each rank may create many files of its own, such as shards, so only rank 0 marks those that are new.
         rank_sources = Sources(_locate(rank), named_files, marks_new_files=rank.rank == 0)
-        rank.join_listeners.append(lambda: rank_sources.move_to(_locate(rank), marks_new_files=rank.rank == 0))
+        # This comes first, or it would take what the other listeners write for files of the script.
+        rank.join_listeners.insert(0, lambda: rank_sources.move_to(_locate(rank), marks_new_files=rank.rank == 0))
         _on_any_rank[:] = [rank_sources]
         if env.of_rank("LOCAL_RANK", "0") != "0":
             return

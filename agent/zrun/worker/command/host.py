@@ -102,14 +102,16 @@ class Host:
             env.set_or_unset(injection.variables(folder, env.snapshot()))
             # Warn of processes below the command that seem to train without those hooks.
             self._launches.unwatched_training_check = processes.Escapes(rank.warn, context.fields["secrets"])
-        rank.pollers.append(self._launches.poll)
+        rank.pollers.append(self._poll_launches)
         rank.join_listeners.append(self._stop_hosting)
         return folder
 
+    def _poll_launches(self, at_boundary: bool) -> None:
+        if (launches := self._launches) is not None:
+            launches.poll(at_boundary)
+
     def _stop_hosting(self) -> None:
         """Become an ordinary rank, whose children do not load zrun's hooks."""
-        if self._launches is not None:
-            self._rank.remove_poller(self._launches.poll)
         self._launches = None
         variables = env.snapshot()
         original = injection.without_injected_paths(variables)

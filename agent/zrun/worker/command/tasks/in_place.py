@@ -89,15 +89,14 @@ def join(folder: CommandFolder, launch: Launch, variables: Mapping[str, str], *,
     rank = armed_rank()
     assert rank is not None
     tracker = find_tracker()
-    with nullcontext() if tracker is None else tracker.paused():
-        own_run_dir = env.get(env.RUN_DIR)
-        with _without_pollers(rank):
-            records = _SetUpRecords.read(rank)
-            new_variables = _await_activation(_make_request(folder, launch, variables, is_running=is_running))
-            _adopt_variables(new_variables, variables)
-            _connect_to_agent(rank)
+    own_run_dir = env.get(env.RUN_DIR)
+    with _without_pollers(rank), nullcontext() if tracker is None else tracker.paused():
+        records = _SetUpRecords.read(rank)
+        new_variables = _await_activation(_make_request(folder, launch, variables, is_running=is_running))
+        _adopt_variables(new_variables, variables)
+        _connect_to_agent(rank)
 
-        for listener in (lambda: records.write(rank), *rank.join_listeners):
+        for listener in (*rank.join_listeners, lambda: records.write(rank)):
             with Guard("a part of the joining of srun's tasks", rank.warn):
                 listener()
         shutil.rmtree(own_run_dir, ignore_errors=True)  # another thread may have written to it meanwhile
