@@ -70,8 +70,8 @@ def write_shards(folder):
 def train(side, case):
     """Take the job to its end, and return how many different samples its model has seen."""
     launcher = f"torchrun --standalone --local-addr 127.0.0.1 --max-restarts 1 --nproc-per-node {case.ranks}"
-    variables = f"OMP_NUM_THREADS=1 FAULT={case.fault} LAUNCHER_PID=$$"
-    line = f"{variables} exec [zrun {case.options}] {launcher} faulted.py {case.arguments}"
+    variables = f"OMP_NUM_THREADS=1 FAULT={case.fault}"
+    line = f"echo $$ > ../launcher; {variables} exec [zrun {case.options}] {launcher} faulted.py {case.arguments}"
     final = side.folder / "final.pt"
     if case.fault == "preemption":
         side.start(line)

@@ -42,7 +42,7 @@ def meet_fault(step):
     mark.touch()
     if os.environ["FAULT"] == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
-    os.kill(int(os.environ["LAUNCHER_PID"]), signal.SIGTERM)
+    os.kill(int(Path("../launcher").read_text()), signal.SIGTERM)
     pace["step_s"] = 1.0  # the training must not finish within the grace period
 
 
