@@ -11,6 +11,9 @@ pytestmark = pytest.mark.system("g++")
 def test_resume_with_a_scalar_parameter_and_a_batch_read_ahead(run_on_device):
     assert json.loads(run_on_device(SCRIPTS / "restore_and_audit.py").splitlines()[-1]) == {
         "on_host": [["step"], ["step", "offloaded"]],
-        "messages": ["the batch passed to the model in step 21 differs from the previous attempt"],
+        "messages": [
+            "average changes during training but was not passed to Session, so a resume resets it",
+            "the batch passed to the model in step 21 differs from the previous attempt",
+        ],
         "host_ran_ahead": True,
     }

@@ -24,6 +24,8 @@ def attempt(number):
     model.temperature = nn.Parameter(torch.ones((), device=DEVICE))
     model.table = torch.ones(4, device=DEVICE)
     optimizer = torch.optim.Adam(model.parameters())
+    frozen = nn.Linear(4, 4).to(DEVICE)
+    average = nn.Linear(4, 1).to(DEVICE)
     batch = torch.zeros(8, 4).to(DEVICE)
     finished = torch.Event(DEVICE)
     with Session(model=model, optimizer=optimizer) as run:
@@ -32,7 +34,7 @@ def attempt(number):
                 busy(2)
                 finished.record()
             if step >= 25:
-                model(batch)
+                model(frozen(batch))
                 if step == 35:
                     ahead = not finished.query()
                     break
@@ -40,6 +42,7 @@ def attempt(number):
             optimizer.zero_grad()
             (model(batch) * model.temperature).sum().backward()
             optimizer.step()
+            average.weight.data.add_(model.weight.data)
             optimizer.zero_grad()
             optimizer.state[model.weight].setdefault("offloaded", torch.ones(1, 4))
             batch = torch.randn(8, 4).to(DEVICE)  # for the next step

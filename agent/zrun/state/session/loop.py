@@ -405,6 +405,7 @@ class Loop:
         self.training.remove_saver(self.saver)
         self.updates.close()
         self.feeder.close()
+        self._seed.loop_ended()
 
     def exit(self, error: BaseException | None) -> None:
         """End the `with` block: report the script's `error`, or else finish the saves and reports."""

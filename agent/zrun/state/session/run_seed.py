@@ -30,6 +30,7 @@ class RunSeed:
         self._context = context
         self.of_script = 0
         """The seed that the run has taken from its script, or 0. Runs from before 0.8.0 have taken none."""
+        self._left_behind: int | None = None
 
     @property
     def value(self) -> int:
@@ -39,6 +40,10 @@ class RunSeed:
         """Choose the seed, given the state that the run is about to restore. Collective."""
         if not self._context.settings.seed:
             self.of_script = ranks.broadcast_from_rank_zero(self._choose_and_store(saved) if ranks.rank == 0 else None)
+
+    def loop_ended(self) -> None:
+        """Keep a later Session of this process from taking the seed of this one's last step for the script's."""
+        self._left_behind = torch.initial_seed()
 
     def _choose_and_store(self, saved: Progress | None) -> int:
         run_dir = env.get(env.RUN_DIR)
@@ -62,6 +67,8 @@ class RunSeed:
     def _read_script_seed(self) -> int:
         """Return 0 for an unseeded script, so that it trains alike with and without the launcher."""
         seed = torch.initial_seed()
+        if seed == self._left_behind:
+            return self.of_script
         # The launcher seeds torch with 0. Without it, torch starts with 64 random bits.
         is_seeded_by_launcher = self._context.heartbeat is not None and not self._context.settings.observe
         if not is_seeded_by_launcher and seed == _SEED_AT_IMPORT and seed >> 32:

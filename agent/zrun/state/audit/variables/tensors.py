@@ -17,12 +17,11 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from zrun.restart.verify.digests import readable_part
-from zrun.restart.verify.live_objects import local_part
+from zrun.restart.verify.live_objects import has_storage, local_part
 from zrun.state.audit.variables.assignments import FROM_OLD_VALUE
 from zrun.state.audit.variables.walk import VariableWalk, key_of, tensors_in
 from zrun.state.data.walker import FUNCTIONS, Found
-from zrun.watch.objects.digests import sample_of
+from zrun.watch.objects.digests import is_dense, sample_of
 from zrun.watch.objects.shards import address
 from zrun.watch.rank.reports import Reports, is_readable
 
@@ -137,7 +136,7 @@ class _Weights:
         # In a copy of a mostly frozen model, only tensors with the shapes of the trained ones change.
         by_shape = {tensor.shape: tensor for tensor in tensors if tuple(tensor.shape) in self._trained_shapes}
         chosen = {id(tensor): tensor for tensor in [*by_shape.values()][-_SAMPLED_TENSORS:] + spread}
-        parts = [part for part in map(readable_part, chosen.values()) if part is not None]
+        parts = list(filter(_can_sample, map(local_part, chosen.values())))
         return [part for part in parts if part.device == parts[0].device]
 
 
@@ -147,6 +146,14 @@ def _is_module(entry: Found) -> bool:
 
 def _may_be_copy(tensor: torch.Tensor) -> bool:
     return not is_lazy(tensor) and not tensor.is_nested and tensor.is_floating_point()
+
+
+def _can_sample(part: torch.Tensor) -> bool:
+    """False for a quantized or freed tensor, and for a subclass, whose operations could run the script's code."""
+    if type(part) not in (torch.Tensor, nn.Parameter) or not is_dense(part):
+        return False
+    is_float = part.is_floating_point() and part.element_size() in _INTEGERS_BY_SIZE
+    return is_float and part.numel() > 0 and has_storage(part)
 
 
 def _memory_of(tensor: torch.Tensor) -> int:
