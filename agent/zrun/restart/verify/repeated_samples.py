@@ -75,16 +75,16 @@ class RepeatedSamples:
         effect = ", so its epoch may repeat some and omit others" if steps_before_save else ""
         return FoundRisk(Risk.BATCH_DIFFERS, f"{subject} got other samples than before{effect}", _ORDER_HINT)
 
-    def mention_restarted_stream(self, found: FoundRisk, step: int, new_batches: RankRecord) -> FoundRisk:
+    def mention_restarted_stream(self, difference: FoundRisk, step: int, new_batches: RankRecord) -> FoundRisk:
         """Add to a step's risk that its batch has come earlier in the loader's pass than before, if it has.
 
         That alone is no risk, because the batches also count from 1 if the script has moved the stream itself.
         """
         if not 0 < _position_in_stream(new_batches, step) < _position_in_stream(self.earlier_batches, step):
-            return found
-        return found._replace(
-            what=f"{found.what}, and its stream may have begun again",
-            hint=f"{_RESTARTED_HINT} {found.hint or hint_for(found.risk)}",
+            return difference
+        return difference._replace(
+            what=f"{difference.what}, and its stream may have begun again",
+            hint=f"{_RESTARTED_HINT} {difference.hint or hint_for(difference.risk)}",
         )
 
     def _steps_before_save(self, repeated_step: int) -> list[int]:

@@ -424,8 +424,8 @@ class DataLoaderFeeder(Feeder):
 
     def _describe_changed_data(self) -> FoundRisk:
         if self._data.is_iterable:
-            found = stream_differs(self.dataset, f"in epoch {self.epoch}")
-            return found._replace(hint=f"{found.hint}. {resampling.SKIP_ADVICE}")
+            difference = stream_differs(self.dataset, f"in epoch {self.epoch}")
+            return difference._replace(hint=f"{difference.hint}. {resampling.SKIP_ADVICE}")
         message = f"after the resume, the DataLoader yields other data in epoch {self.epoch} than it did before"
         return FoundRisk(Risk.BATCH_DIFFERS, message, "seed every shuffle by the epoch")
 
