@@ -36,7 +36,8 @@ def test_doctor_lists_every_name_and_marks_what_the_job_turns_off(job, capsys):
     off = {one["feature"] for one in features if not one["enabled"]}
     resumes = {"resume-option", "trainer-resume", "trainer-engine", "lightning-resume", "lightning-engine"}
     saves = {"torch-files", "dcp-files", "safetensors-files", "child-saves", "child-files"}
-    assert off == {"checkpoint-tracking", "settings-files", "early-reads", "task-folders", *saves, *resumes}
+    audits = {"checkpoint-tracking", "settings-files", "set-up-files", "early-reads", "task-folders"}
+    assert off == {"safe-globals", *audits, *saves, *resumes}
     assert main(["doctor", file, "--hooks"]) == Exit.DONE
     lines = capsys.readouterr().out.splitlines()
     assert {"trainer-resume (off)", "safetensors-save"} <= set(lines)
