@@ -7,7 +7,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.long]
 SCRIPT = SCRIPTS / "unedited/resume_quirks.py"
 
 
-@pytest.mark.parametrize(("arguments", "attempts"), [("empty-step side-file --resume job.yaml", 2), ("keyword", 4)])
+@pytest.mark.parametrize(
+    ("arguments", "attempts"), [("empty-step side-file --resume job.yaml", 2), ("keyword", 4), ("namespace", 2)]
+)
 def test_the_script_gets_its_checkpoint_and_is_verified(make_job, arguments, attempts):
     job = make_job(f"{SCRIPT} {arguments}", nproc=1)
     assert job.run() == 0, job.story()
@@ -28,13 +30,13 @@ def test_what_a_resume_has_lost_is_named(make_job):
     assert ", verified" not in job.output()
 
 
-def test_the_job_ends_with_its_checkpoint_if_no_value_works(make_job):
+def test_the_job_ends_with_its_checkpoint_if_the_script_fails_after_opening_it(make_job):
     job = make_job(f"{SCRIPT} broken", nproc=1)
     assert job.run() == 100, job.story()
-    assert "--restart-args" in job.verdict["hint"]
+    assert "resume_quirks.py:" in job.verdict["hint"]
     assert "KeyError" in job.verdict["reason"]
     assert "bootstrap.py" not in job.output()
-    assert [one["completed_step"] for one in job.verdict["attempts"][1:]] == [None] * 4
+    assert [one["completed_step"] for one in job.verdict["attempts"][1:]] == [None] * 2
 
 
 def test_a_rerun_of_a_script_without_steps_names_its_database(make_job, tmp_path):

@@ -1,5 +1,6 @@
 """Trainings that save and load with the real writers of checkpoints, and the exports that scripts put beside those."""
 
+import contextlib
 import gc
 import os
 from pathlib import Path
@@ -220,6 +221,8 @@ class Accelerate(Training):
                 sync_module_states=False,
                 cpu_ram_efficient_loading=False,
             )
+        if self.strategy == "fsdp1":  # its offload of a state dict frees weights that are on the CPU already
+            fsdp._flat_param.FlatParamHandle.to_cpu = lambda _: contextlib.nullcontext()
         if self.strategy == "hsdp":
             state.parallelism_config = accelerate.ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
             state.device_mesh = state.parallelism_config.get_device_mesh("cpu")
