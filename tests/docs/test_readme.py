@@ -3,10 +3,17 @@
 import pytest
 from tests.combinations.table import rows
 from tests.docs.reader import ROOT, Reader
+from tests.support.e2e import own_writers
 from tests.support.e2e.strategies import JOBS
 
 README = ROOT / "README.md"
-LOOPS = {"Trainer,": "trainer", "Lightning,": "lightning", "Your loop with": "session", "Your loop,": "dcp"}
+LOOPS = {
+    "Trainer,": "trainer",
+    "Lightning,": "lightning",
+    "Your loop with": "session",
+    "Your loop,": "dcp",
+    "Accelerate,": "save_state",
+}
 
 
 def cells_of(first_words):
@@ -17,6 +24,9 @@ def cells_of(first_words):
 def test_the_table_has_the_combinations_that_are_tested():
     tested = {(row.loop, row.sharding) for row in rows()}
     tested |= {("session", strategy) for strategy in JOBS["ddp_zero_fsdp_hsdp"]}
+    tested |= {(writer, strategy) for writer, strategy, *_ in own_writers.ROWS}
+    # Under ZeRO, a loop of one's own saves with DeepSpeed instead of DCP.
+    tested |= {("dcp", strategy) for writer, strategy, *_ in own_writers.ROWS if writer == "deepspeed"}
     shardings = [title.lower().replace("-", "") for title in cells_of("Loop |")]
     for first_words, loop in LOOPS.items():
         assert cells_of(first_words) == ["Yes" if (loop, sharding) in tested else "-" for sharding in shardings]

@@ -9,6 +9,7 @@ import sys
 import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.forking import starts
+from tests.support.e2e.own_writers import ROWS
 
 pytestmark = pytest.mark.long
 
@@ -21,40 +22,6 @@ FAULTS = {
     "between": ("--kill-at 16", 12),
 }
 """The script's arguments, and the step of the last complete checkpoint."""
-ROWS = [
-    # The writer, the strategy, the export, the step of the export, and the fault.
-    ("none", "ddp", "nothing", 0, "between"),
-    ("torch", "ddp", "adapter", 14, "between"),
-    ("torch", "fsdp1", "average", 14, "during"),
-    ("torch", "fsdp2", "best", 9, "after"),
-    ("torch", "hsdp", "nothing", 0, "first"),
-    ("safetensors", "ddp", "best", 14, "during"),
-    ("safetensors", "fsdp1", "pretrained", 14, "between"),
-    ("safetensors", "fsdp2", "average", 3, "first"),
-    ("safetensors", "hsdp", "best", 12, "after"),
-    ("dcp", "ddp", "nothing", 0, "first"),
-    ("dcp", "fsdp1", "best", 14, "between"),
-    ("dcp", "fsdp2", "average", 14, "during"),
-    ("dcp", "hsdp", "average", 12, "after"),
-    ("deepspeed", "zero1", "best", 9, "after"),
-    ("deepspeed", "zero2", "nothing", 0, "during"),
-    ("deepspeed", "zero3", "average", 14, "between"),
-    ("save_state", "ddp", "best", 9, "before"),
-    ("save_state", "ddp", "pretrained", 9, "during"),
-    ("save_state", "zero1", "nothing", 0, "first"),
-    ("save_state", "zero2", "best", 14, "between"),
-    ("save_state", "zero3", "average", 14, "during"),
-    ("save_state", "fsdp1", "best", 12, "after"),
-    ("save_state", "fsdp2", "average", 14, "between"),
-    ("save_state", "hsdp", "best", 9, "during"),
-    ("fabric", "ddp", "average", 14, "during"),
-    ("fabric", "zero1", "average", 14, "between"),
-    ("fabric", "zero2", "best", 9, "during"),
-    ("fabric", "zero3", "best", 12, "after"),
-    ("fabric", "fsdp1", "average", 9, "after"),
-    ("fabric", "fsdp2", "best", 14, "between"),
-    ("fabric", "hsdp", "nothing", 0, "first"),
-]
 
 
 def resume_by_hand(job, arguments, nproc, step):

@@ -217,7 +217,6 @@ class Accelerate(Training):
                 shared.device = CPU
             state.fsdp_plugin = accelerate.FullyShardedDataParallelPlugin(
                 fsdp_version=1 if self.strategy == "fsdp1" else 2,
-                use_orig_params=self.strategy == "fsdp1" or None,
                 sync_module_states=False,
                 cpu_ram_efficient_loading=False,
             )
@@ -226,7 +225,11 @@ class Accelerate(Training):
         if self.strategy == "hsdp":
             state.parallelism_config = accelerate.ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
             state.device_mesh = state.parallelism_config.get_device_mesh("cpu")
-        self.model, self.optimizer = self.accelerator.prepare(model, make_optimizer(model))
+        if self.strategy == "fsdp1":  # the optimizer needs the flat parameters
+            self.model = self.accelerator.prepare(model)
+            self.optimizer = self.accelerator.prepare(make_optimizer(self.model))
+        else:
+            self.model, self.optimizer = self.accelerator.prepare(model, make_optimizer(model))
         assert (state.distributed_type == "DEEPSPEED") == self.strategy.startswith("zero")
         if self.strategy == "hsdp":
             assert next(self.model.parameters()).device_mesh.shape == (2, 2)
