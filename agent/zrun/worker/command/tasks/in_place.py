@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -96,7 +97,7 @@ def join(folder: CommandFolder, launch: Launch, variables: Mapping[str, str], *,
         _adopt_variables(new_variables, variables)
         _connect_to_agent(rank)
 
-        for listener in (*rank.join_listeners, lambda: records.write(rank)):
+        for listener in (*rank.join_listeners, partial(records.write, rank)):
             with Guard("a part of the joining of srun's tasks", rank.warn):
                 listener()
         shutil.rmtree(own_run_dir, ignore_errors=True)  # another thread may have written to it meanwhile
