@@ -1,4 +1,4 @@
-"""The README's job runs with any number of GPUs, and a job with too few is told both counts."""
+"""The README's job runs with any number of GPUs, and the verdict on too few has both counts."""
 
 from pathlib import Path
 

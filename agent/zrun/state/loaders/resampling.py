@@ -1,6 +1,6 @@
 """Recognizes a stream that declares that it has no position, so that a resume need not read it again.
 
-Such a stream draws its samples anew at each start. Batches that differ after a restart are no proof of that: a stream
+Such a stream draws other samples at each start. Batches that differ after a restart are no proof of that: a stream
 that reads its files in order through an unseeded shuffle buffer has them too, and would repeat its first files.
 """
 

@@ -82,7 +82,8 @@ def discard(joins: TaskJoins, stack: ExitStack) -> None:
         for pid in orphans:  # the shim, which still writes to the folders as it ends
             _reap(pid)
     for path in (folder.root, *map(Path, joins.request.local_folders)):
-        shutil.rmtree(path, ignore_errors=True)
+        if folder.job in path.name:  # the paths come from the rank's variables, which the script can change
+            shutil.rmtree(path, ignore_errors=True)
 
 
 def _find_services(joins: TaskJoins) -> list[Proc]:

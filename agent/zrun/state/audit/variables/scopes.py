@@ -22,7 +22,7 @@ class LoopScope(NamedTuple):
     line: int
     """The line that is running, or 0 in a module whose top level is not."""
     is_called_in_loop: bool
-    """As `train_one_epoch` is. All its variables begin anew at each call."""
+    """As `train_one_epoch` is. All its variables are new at each call."""
     variables: dict[str, Any]
 
 

@@ -90,7 +90,7 @@ def join(folder: CommandFolder, launch: Launch, variables: Mapping[str, str], *,
     rank = armed_rank()
     assert rank is not None
     tracker = find_tracker()
-    own_run_dir = env.get(env.RUN_DIR)
+    own_run_dir = variables[env.RUN_DIR]
     with _without_pollers(rank), nullcontext() if tracker is None else tracker.paused():
         records = _SetUpRecords.read(rank)
         new_variables = _await_activation(_make_request(folder, launch, variables, is_running=is_running))
