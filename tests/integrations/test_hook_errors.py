@@ -13,6 +13,7 @@ from tests.support.watch.steps import rank
 from tests.worker.hooked import install
 from torch.utils.data import dataloader
 
+from zrun.core import env
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors import report
 from zrun.watch.process import shm_tracking
@@ -90,6 +91,7 @@ def test_optimizer_steps_remain_progress_without_the_step_counter(rank, monkeypa
 @pytest.mark.disables_hooks
 def test_shared_memory_hooks(rank, install, monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(shm_tracking, "register_segment", fail)
+    monkeypatch.setenv(env.SHM_DIR, str(tmp_path))
     monkeypatch.chdir(tmp_path)
     install(rank.rank, "shared-memory")
     Path("pymp-1").mkdir()

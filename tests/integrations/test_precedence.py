@@ -49,7 +49,8 @@ WITH_CALLBACK = [
     ("5 10", False, "auto", "elsewhere", "elsewhere"),
 ]
 ONLY_TRAINER = [
-    ("5 10", True, "auto", False, None),
+    ("5 10", True, "auto", False, 10),
+    ("5 10", True, "never", False, None),
     ("5 10o", True, "auto", True, 5),
     ("5o 10u", True, "auto", True, 10),
     ("", True, "auto", True, None),
@@ -193,7 +194,7 @@ def test_accelerate(launch, tmp_path, listing, under_zrun, settings, expected):
         ("", [5, 10], "10/rng_state.pth", (None, None), 5),
         ("", [10], "10/rng_state.pth", (None, None), 10),
         ("", [10], "10/optimizer.pt", (None, None), None),
-        ("", [5, 10], "", (False, False), False),
+        ("", [5, 10], "", (False, False), 10),
         ("15u", [5, 10], "", (True, True), 10),
         ("", [5, 10], "", ("elsewhere", "elsewhere"), 10),
         ("", [5, 10], "", (None, "elsewhere"), "elsewhere"),
