@@ -97,7 +97,8 @@ def join(folder: CommandFolder, launch: Launch, variables: Mapping[str, str], *,
         _adopt_variables(new_variables, variables)
         _connect_to_agent(rank)
 
-        for listener in (*rank.join_listeners, partial(records.write, rank)):
+        rank.join_listeners.append(partial(records.write, rank))
+        for listener in rank.join_listeners:
             with Guard("a part of the joining of srun's tasks", rank.warn):
                 listener()
         shutil.rmtree(own_run_dir, ignore_errors=True)  # another thread may have written to it meanwhile
