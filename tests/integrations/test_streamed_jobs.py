@@ -75,3 +75,17 @@ def test_a_stream_that_does_not_repeat_keeps_its_position_unless_it_declares_non
     assert any("has no position" in risk["what"] for risk in risks) != is_read_again
     if stream == "ordinary" and not is_left_to_script:
         assert any("zrun_has_position = False" in risk["hint"] for risk in risks)
+
+
+@pytest.mark.parametrize(
+    ("source", "memory"), [("checkpoint", "1 steps"), ("checkpoint", "'off'"), ("trainer", "1 steps")]
+)
+def test_a_stream_that_its_script_moves_is_not_skipped_twice(make_job, source, memory):
+    job = make_job(f"{SCRIPT.with_name('moved_stream.py')} {source}", every=1000, memory=memory, env=OFFLINE)
+    assert job.run(timeout=400) == 0, job.story()
+
+    for rank in (0, 1):
+        lines = {line["msg"] for attempt in (1, 2, 3) for line in job.log_lines(attempt, rank)}
+        trained = {line for line in lines if re.fullmatch(r"step \d+ row \d+", line)}
+        assert trained == {f"step {step} row {step}" for step in range(55)}, job.story()
+    assert [risk for risk in job.verdict["resume_risks"] if "Lightning's checkpoint lacks" not in risk["what"]] == []

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from zrun.integrations.lightning.replay import FetcherReplay, ReplayTarget
-from zrun.integrations.lightning.stream_offsets import StreamOffsets
+from zrun.integrations.lightning.stream_offsets import StreamOffsets, upcoming_batch
 from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
 from zrun.state.data.loader_parts import length_of
@@ -100,7 +100,7 @@ class DataPosition:
         if list(map(id, cursor.loaders)) != list(map(id, loaders)):
             cursor = Cursor(loaders, self._guard.wrap(self._managed.gather), ends_training=self._ends_with_stream())
             self._offsets = StreamOffsets(loaders)
-        self._offsets.begin_epoch()
+        self._offsets.begin_epoch(upcoming=None)
         return EpochReader(self._guard, source, self._other_loaders, cursor)
 
     def _ends_with_stream(self) -> bool:
@@ -124,7 +124,11 @@ class DataPosition:
             self._reader = self._new_reader()
             self._generators_at_first_read = None
             self._reader.begin_epoch()
-        return original()
+        iterator = original()
+        with self._guard:
+            if self._reader.cursor.is_used:
+                self._offsets.begin_epoch(upcoming_batch(self._fetcher))
+        return iterator
 
     def read(self, original: Callable[[], Any]) -> Any:
         """Wrap the fetcher's `__next__`."""
@@ -148,13 +152,14 @@ class DataPosition:
 
     def state_dict(self) -> dict[str, Any]:
         loop = self._trainer.fit_loop
+        offsets = self._offsets.state_dict(upcoming_batch(self._fetcher)) if self._reader.cursor.is_used else None
         return {
             "reader": self._reader.state_dict(),
             "at_first_read": self._generators_at_first_read,
             "fetched": [self._fetcher.fetched, self._fetcher.done],
             "batching": [self._trainer.world_size, loop.max_batches],
             "reloaded": loop._last_train_dl_reload_epoch,
-            "stream_offsets": self._offsets.state_dict() if self._reader.cursor.is_used else None,
+            "stream_offsets": offsets,
         }
 
     def keep_for_checkpoint(self) -> None:
@@ -165,7 +170,7 @@ class DataPosition:
             return
         # Lightning's checkpoint already has the position of a loader with a `state_dict` of its own.
         if not any(map(has_state_dict, self.loaders)):
-            self._offsets.checkpoint_batch = self._reader.batches
+            self._offsets.note_checkpoint(self._reader.batches, upcoming_batch(self._fetcher))
             position = self.state_dict() | {"place": self._epoch_and_batch()}
             checkpoint_positions.save(self._managed, trainer.global_step, position)
 
@@ -219,10 +224,13 @@ class DataPosition:
         """
         self._reader = self._new_reader()
         target = ReplayTarget.from_state(self._saved)
-        if self._moved_to is None:
-            target.stream_offset = self._find_stream_offset(self._saved, may_have_moved=may_have_moved)
-        else:
+        # A seek finds its position wherever the script has moved the stream.
+        can_seek = all(stream.get("mark") for stream in target.reader_state.get("streams") or ())
+        if self._moved_to is not None:
             target.move_to(self._moved_to)
+        elif not can_seek:
+            self._offsets.restore(self._saved.get("stream_offsets"), may_have_moved=may_have_moved)
+            target.stream_offsets = self._offsets
         self._saved = {}
         self._moved_to = None
 
@@ -236,12 +244,6 @@ class DataPosition:
             replay.advance_to_batch()
         finally:
             self._replaying = False
-
-    def _find_stream_offset(self, saved: dict[str, Any], *, may_have_moved: bool) -> int:
-        """Return how many batches the script has skipped itself. A seek finds its position regardless of that."""
-        if all(stream.get("mark") for stream in saved["reader"].get("streams") or ()):
-            return 0
-        return self._offsets.restore(saved.get("stream_offsets"), may_have_moved=may_have_moved)
 
     # Resuming from Lightning's checkpoint
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from zrun.integrations.lightning.stream_offsets import StreamOffsets, upcoming_batch
 from zrun.state.components import rng
 from zrun.state.loaders.loader_workers import legacy_worker_state
 from zrun.state.loaders.reading import EpochReader
@@ -39,8 +40,8 @@ class ReplayTarget:
     """Releases up to 0.5.0 saved the states of the "loaders", and the batches that the fetcher had read "ahead"."""
     moved_to: int | None = None
     """The number of batches to skip instead of the saved number, after `move_to`."""
-    stream_offset: int = 0
-    """How many batches the script has skipped itself, as it created its stream."""
+    stream_offsets: StreamOffsets | None = None
+    """Tells how many batches the script has skipped itself, in streams that cannot seek."""
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> "ReplayTarget":
@@ -100,12 +101,15 @@ class FetcherReplay:
 
     def _skip(self, batches: int) -> None:
         self._reader.seek()
-        if offset := self._target.stream_offset:
-            self._reader.assume_read(offset)
         if self._can_skip_by_index() and batches > _ALWAYS_REREAD:
             self._reader.replay(self._lazy_batches(), by_index=True)
-        else:
-            self._reader.replay(self._batches(), by_index=False)
+            return
+
+        iterator = self._batches()
+        offsets = self._target.stream_offsets
+        if offsets is not None and (offset := offsets.find(batches, upcoming_batch(self._fetcher))):
+            self._reader.assume_read(offset)
+        self._reader.replay(iterator, by_index=False)
 
     def _can_skip_by_index(self) -> bool:
         """Return whether there is one plain loader of a map-style dataset, whose sampler can skip without reading."""

@@ -270,7 +270,7 @@ class EpochReader:
 
     def assume_read(self, batches: int) -> None:
         """Count that many batches as read, because the script has moved its stream past them. Call before `replay`."""
-        current_rank().say_in_log(f"the stream has other settings now, and is taken to begin after batch {batches:,}")
+        current_rank().say_in_log(f"the script is taken to have moved its stream past batch {batches:,}")
         self.batches = batches
         if self._restored is not None and batches == self._restored["batches"]:
             self._restored["digest"] = None  # no batch is left to read and compare
