@@ -140,5 +140,23 @@ def alone():
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
 
 
-{"fit": fit, "loop": loop, "guarded": guarded, "evaluate": evaluate, "alone": alone}[sys.argv[1]]()
+def sweep():
+    """Each task trains a model of its own. Task 1 is killed once."""
+    alone()
+    path = Path(f"last-{RANK}.pt")
+    saved = torch.load(path) if path.exists() else {"step": 0, "network": network.state_dict()}
+    network.load_state_dict(saved["network"])
+    optimizer = torch.optim.SGD(network.parameters(), lr=0.01)
+
+    for step in range(saved["step"] + 1, STEPS + 1):
+        optimizer.zero_grad()
+        network(data[step]).square().mean().backward()
+        optimizer.step()
+        if step % 5 == 0:
+            torch.save({"step": step, "network": network.state_dict()}, path)
+        if (RANK, step, saved["step"]) == (1, 12, 0):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+{"fit": fit, "loop": loop, "guarded": guarded, "evaluate": evaluate, "alone": alone, "sweep": sweep}[sys.argv[1]]()
 Path(f"weights-{RANK}").write_text(str([parameter.tolist() for parameter in network.parameters()]))

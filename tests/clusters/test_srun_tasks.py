@@ -294,6 +294,14 @@ def test_lines_that_join_no_common_group_run_once_each(submit):
     assert (batch.log.count("has ended with 0"), batch.job.joined_runs()) == (2, [])
 
 
+def test_a_fault_in_an_independent_line_restarts_only_that_line(submit):
+    batch = submit("zrun bash lines.sh sweep", 1, 2).finish()
+
+    assert [len(batch.starts(rank)) for rank in (0, 1)] == [1, 2]
+    assert (batch.log.count("has ended with 0"), batch.job.joined_runs()) == (2, [])
+    assert batch.results()["weights-1"] == batch.results()["weights-0"]
+
+
 def test_tasks_that_join_no_common_group_stay_independent(submit):
     batch = submit("zrun python train.py alone", 1, 2).finish()
 
