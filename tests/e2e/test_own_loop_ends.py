@@ -3,6 +3,7 @@
 import pytest
 from tests.e2e.conftest import SCRIPTS
 from tests.support.e2e.takeover import folder
+from tests.support.servers import free_ports
 
 __all__ = ["folder"]
 
@@ -30,6 +31,18 @@ def preempt_before_the_end(folder, *words):
 def test_a_script_that_finishes_during_the_wait_for_its_save_is_not_requeued(folder):
     assert preempt_before_the_end(folder, *LAUNCH.split(), "pause") == 0
     assert folder.verdict["state"] == "SUCCEEDED"
+
+
+def test_nor_is_it_on_a_further_node(folder):
+    launch = f"torchrun --nnodes 2 --master-addr 127.0.0.1 --master-port {free_ports(1)[0]}".split()
+    script = SCRIPTS / "unedited/two_files.py"
+    commands = [folder.type(*launch, f"--node-rank={node}", script, "pause") for node in (0, 1)]
+    folder.reaches("paused")
+    for command in commands:
+        command.terminate()
+    folder.until("the wait for a save", lambda: "SIGTERM waits" in folder.output(1), 60)
+    folder.write("go", "")
+    assert [command.wait(120) for command in commands] == [0, 0]
 
 
 def test_the_rest_of_such_a_command_is_still_preempted(folder):

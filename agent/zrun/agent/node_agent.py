@@ -21,6 +21,7 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.agent.config import AgentConfig
 from zrun.agent.decisions import events as e
+from zrun.agent.decisions.finish import has_finished_unasked
 from zrun.agent.decisions.pace import POLL_S, STEADY_POLL_S, has_ample_lease
 from zrun.agent.decisions.partition import DECIDE, requires_lease
 from zrun.agent.decisions.snapshots import is_snapshot_needed
@@ -66,6 +67,8 @@ from zrun.wire.report import Hello, Lines, NodeReport, Up, WarnLine
 
 RELEASE_WAIT_S: Final = 1.0
 """After SIGTERM, how long an idle agent waits for the coordinator to release its jobs."""
+EXIT_CODE_WAIT_S: Final = 30.0
+"""How long it then waits for the exit code of a job that may have succeeded, which its node's command must return."""
 DEFAULT_GRACE_S: Final = 600.0
 ORPHAN_TIMEOUT_S: Final = 60.0
 """An agent whose launcher has disconnected shuts down after this long without a coordinator."""
@@ -159,6 +162,7 @@ class Agent:
         self._exit_reason: str | None = None
         self._eviction_notice = ""
         """The reason that a scheduler has given for the SIGTERM, if any."""
+        self._exit_code_deadline = 0.0
         self._idle_since: float | None = None
         self._exit_code = Exit.DONE
         self._tasks: set[asyncio.Task[None]] = set()
@@ -207,6 +211,8 @@ class Agent:
         for name, job in list(self._jobs.items()):
             job.poll()
             self._notices.poll(job)
+            if self._node_command is not None and has_finished_unasked(job.machine.state):
+                self._exit_code_deadline = now + EXIT_CODE_WAIT_S
             if job.released:
                 del self._jobs[name]
                 self._orders.pop(name, None)
@@ -236,6 +242,8 @@ class Agent:
         # Another node may still have to fetch a snapshot from this one, in order to write it to disk.
         has_needed_snapshot = any(is_snapshot_needed(job.machine.state) for job in self._jobs.values())
         if has_needed_snapshot and not self._gave_up_on_coordinator:
+            return False
+        if self._client.connected and time.monotonic() < self._exit_code_deadline:
             return False
         leaving = self._shutdown_deadline is not None
         return leaving and (not self._jobs or time.monotonic() >= self._idle_since + RELEASE_WAIT_S)

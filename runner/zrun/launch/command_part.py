@@ -313,7 +313,10 @@ class CommandPart(RunObserver):
         if self.folder is not None and is_untrained_stage(self.folder):
             self._withdraw(self.folder)
             return
-        if code or self.folder is None or not self.is_first:
+        if code or self.folder is None:
+            return
+        self._command_folder.note("succeeded")
+        if not self.is_first:
             return
 
         saved = [file for file in finished_launches.saved_files(self.folder) if Path(file).exists()]

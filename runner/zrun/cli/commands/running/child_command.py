@@ -148,7 +148,7 @@ def _follow(
 
         if folder.running_takeovers():  # a launch is still running
             continue
-        is_work_done = first_signal == signal.SIGTERM and not has_rest and bool(folder.notes("trained"))
+        is_work_done = first_signal == signal.SIGTERM and not has_rest and bool(folder.notes("succeeded"))
         if first_signal is not None and not is_work_done:
             folder.request_exit(processes.status_after(first_signal))  # even if the launch has just succeeded
         if folder.requested_exit_status() is not None:
