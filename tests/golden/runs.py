@@ -45,6 +45,8 @@ _RECORDS = (
     "command.json",
     "job-file.json",
     "launch-*",
+    "seed.json",
+    "set-ups/*",
 )
 _TEXTS = ("**/*.json", "**/*.jsonl", "**/*.txt", "audit/result-*", "job.yaml")
 _NETWORKS = re.compile(r'"networks": \{[^}]*\}')
@@ -64,9 +66,9 @@ def record(name, archive):
 
 
 def pack(folder, archive):
-    """Archive a job's folder, which is inside a temporary one. The path of that one does not come back."""
+    """Archive a job's folder, which is inside a temporary one. The paths of that one and of home do not come back."""
     replacements = {value: name for name, value in _placeholders(folder).items()}
-    _substitute(folder, replacements | {str(folder.parent): "/GOLDEN_TEMP"})
+    _substitute(folder, replacements | {str(folder.parent): "/GOLDEN_TEMP", f"{Path.home()}/": "/GOLDEN_HOME/"})
     with tarfile.open(archive, "w:xz") as tar:
         tar.add(folder, ".", filter=without_owner)
 

@@ -7,17 +7,23 @@ import pytest
 from tests.support.golden.failures import ledger, run
 from tests.support.golden.releases import version_of
 
+from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.state.tensors.reader import CheckpointReader
 
 __all__ = ["ledger", "run"]
 
 
-def each_release(name):
+def each_release(name, since=(0, 6)):
     archives = sorted(Path(__file__).parents[1].glob(f"[0-9]*/{name}.tar.xz"))
-    archives = [path for path in archives if version_of(path.parent) >= (0, 6)]
+    archives = [path for path in archives if version_of(path.parent) >= since]
     assert archives
     return pytest.mark.parametrize("archive", archives, ids=lambda path: path.parent.name)
+
+
+def launch_of(run):
+    (root,) = run.root.parent.glob("golden-paths-*")
+    return RunFolder(root)
 
 
 @contextmanager

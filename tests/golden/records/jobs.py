@@ -33,6 +33,13 @@ JOBS = {
         "run: bash launch.sh\nrestart: {max_restarts: 0}\nnotify: [{on: [succeeded], url_secret: GOLDEN_WEBHOOK}]\n",
     ),
     "groups": RecordedJob(("groups.py",), "run: python groups.py\nonce_per_node: true\nrestart: {max_restarts: 0}\n"),
+    "variables": RecordedJob(
+        ("variables.py",),
+        "run: variables.py\ncheckpoint: {every: 6 steps, memory_every: off}\nrestart: {max_restarts: 0}\n",
+    ),
+    "offsets": RecordedJob(
+        ("offsets.py",), "run: offsets.py\ncheckpoint: {memory_every: 6 steps}\nrestart: {max_restarts: 0}\n"
+    ),
 }
 _SCRIPTS = Path(__file__).parents[1] / "scripts" / "records"
 

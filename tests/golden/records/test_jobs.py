@@ -4,11 +4,11 @@ import json
 from unittest.mock import MagicMock
 
 from tests.golden import histories
-from tests.golden.records.conftest import each_release
+from tests.golden.records.conftest import each_release, launch_of
 
+from zrun.client.stored import read_launches
 from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.launch_messages import LaunchMessages
-from zrun.core.run_dir import RunFolder
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.views.status import verdict_view
 from zrun.spec.job import spec_from_dict
@@ -19,11 +19,6 @@ def replay_verdict(run):
     for entry in histories.read(run.journal)[run.job]:
         machine.handle(entry.event, entry.n, entry.at)
     return verdict_view(machine.job)
-
-
-def launch_of(run):
-    (root,) = run.root.parent.glob("golden-paths-*")
-    return RunFolder(root)
 
 
 @each_release("failed-stream")
@@ -63,3 +58,15 @@ def test_an_incident_has_the_path_of_each_rank(run):
 def test_a_command_finds_the_notification_of_its_launch(run):
     messages = LaunchMessages(MagicMock()).read(MagicMock(folder=run))
     assert [(message.on, message.facts["job"]) for message in messages] == [("failed", launch_of(run).job)]
+
+
+@each_release("records-launch", since=(0, 8))
+def test_an_incident_has_the_condition_of_an_exit_and_the_lengths_of_the_loaders(run):
+    details = "\n".join(replay_verdict(launch_of(run))["incidents"][-1]["details"])
+    assert "`if step == LEAVES_AT and dist.get_rank() == 1`" in details
+    assert "9 batches on rank 0; 8 batches on rank 1" in details
+
+
+@each_release("records-launch")
+def test_a_command_lists_its_launch(run):
+    assert read_launches(run) == [launch_of(run).job]

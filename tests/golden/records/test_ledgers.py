@@ -5,15 +5,21 @@ from pathlib import Path
 from unittest.mock import MagicMock, patch
 
 import pytest
-from tests.golden.records.conftest import each_release
+from tests.golden.records.conftest import each_release, launch_of
 from tests.support.golden.failures import first
+from tests.support.golden.releases import version_of
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.script_saves import history
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.restart.resume import call_history, call_matching, failed_restores
 from zrun.restart.resume.settings import SHAPES
+from zrun.restart.script_saves import latest
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
+from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
+from zrun.restart.script_saves.options import outcomes
 from zrun.state.resize.resizer import Resizer
 from zrun.state.resume.cache import Cache
 
@@ -92,3 +98,31 @@ def test_a_load_has_its_step_and_a_refusal_its_arguments(ledger):
 @each_release("records-groups")
 def test_groups_that_have_saved_at_the_same_time_are_known(ledger):
     assert history.has_concurrent_groups(ledger.read_earlier_attempts())
+
+
+@each_release("records-launch", since=(0, 8))
+def test_a_save_of_dcp_or_safetensors_is_known_by_what_it_holds(run):
+    saves = replay_saves(Ledger(launch_of(run).node("golden-node"), 2, 0).read_earlier_attempts())
+    exports = {save.state_files[0].suffix: latest.is_export(save) for save in saves}
+    assert exports == {".pt": False, ".distcp": True, ".safetensors": False}
+
+
+@each_release("failed-stream")
+def test_weights_in_safetensors_belong_to_their_checkpoint(ledger):
+    checkpoint = latest.newest_complete(replay_saves(history.without_put_back(ledger.read_earlier_attempts())))
+    assert (Path(checkpoint.path).name, checkpoint.is_export) == ("checkpoint-16", False)
+
+
+@each_release("failed-captured")
+def test_a_resume_option_whose_values_have_all_failed_gets_a_new_round(ledger):
+    tries = outcomes.of_earlier_tries(ledger.read_earlier_attempts(), ledger.attempt)
+    assert (set(tries[:-1]), tries[-1]) == ({TryOutcome.REFUSED}, TryOutcome.GAVE_UP)
+    assert next_try(tries, count=3) == Try(value=0, failed=0)
+
+
+@each_release("failed-own-saves")
+def test_a_value_with_which_the_script_has_opened_its_save_is_kept(archive, ledger):
+    entries = up_to(ledger, "resumed")
+    tries = outcomes.of_earlier_tries(entries, entries[-1]["attempt"] + 1)
+    assert tries[-1] == (TryOutcome.OPENED if version_of(archive.parent) >= (0, 8) else TryOutcome.DIED)
+    assert next_try(tries, count=3).value == 0

@@ -17,6 +17,7 @@ FILES = {
     "tasks/f6ff149cb0001f7290ad2186ab37f425": "",
     "tasks/own-job-1": "train-0fc64f",
     "set-ups/ended_2_1700000000_1700000042": "",
+    "set-ups/kept_3_76903c8a339e832a": "",
 }
 
 
@@ -46,3 +47,8 @@ def test_a_run_names_its_task(run):
 
 def test_an_earlier_set_up_is_known(run):
     assert set_ups.read(run) == [(2, 1700000000, 1700000042)]
+
+
+def test_a_file_that_rank_0_has_kept_is_final(run):
+    assert set_ups.is_final(run, 3, "/project/port")
+    assert not set_ups.is_final(run, 3, "/project/other")

@@ -14,7 +14,7 @@ from torch import nn
 from zrun.worker import Loader, Session
 
 STEPS = 20
-PREEMPTED_AT = 9 if "stream" in sys.argv else 4  # a resume compares a stream's first eight batches
+PREEMPTED_AT = 9 if "stream" in sys.argv else 4
 
 
 class Model(nn.Module):
@@ -82,7 +82,7 @@ def train_with_trainer(model, data):
 
 
 def main(strategy):
-    torch.manual_seed(0)
+    torch.manual_seed(7)  # a Session stores a seed other than 0
     model = Model()
     data = [{"inputs": torch.rand(4), "labels": torch.rand(2)} for _ in range(88)]
     if strategy == "trainer":
