@@ -119,6 +119,7 @@ def test_only_a_line_that_the_shell_awaits_is_a_job(folder, start):
         'echo "$(python uses.py captured 2>&1)"',
         "python uses.py logged 2>&1 | tail -1",
         "SLURM_STEP_NUM_TASKS=2 python uses.py task",
+        "SLURM_STEP_NUM_TASKS=2 SLURM_STEP_ID=0 python uses.py below-srun",
         "python driver.py",
         "python uses.py background & tail --pid $! -f /dev/null",
     ]
@@ -130,7 +131,8 @@ def test_only_a_line_that_the_shell_awaits_is_a_job(folder, start):
         "batch": "run-uses",
         "logged": "run-uses",
         "captured": "run",
-        "task": "run",
+        "task": "run-uses",
+        "below-srun": "run",
         "child": "run",
         "background": "run",
     }
