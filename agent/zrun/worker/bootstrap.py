@@ -109,9 +109,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         exit_exception = None
         script_end.report_finished(rank)
 
-    # Python joins the script's threads, and then runs the newest exit handler first. So this flag tells the agent that
-    # only exit handlers and the teardown remain.
-    atexit.register(rank.raise_flag, Flag.THREADS_JOINED)
+    atexit.register(script_end.ExitFlags(rank))
 
     if is_added and isinstance(exit_exception, SystemExit) and _is_deliberate_status(rank, exit_exception):
         _report_unused_status(rank, exit_exception)

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors import hook_frames
 from zrun.watch.errors import report as errors_report
 from zrun.watch.errors.interruptions import retry_if_interrupted
@@ -32,6 +33,22 @@ from zrun.worker.startup import (
 
 _QUICK_FLUSH_S: Final = 0.1
 _SLOW_FLUSH_S: Final = 1.0
+
+
+class ExitFlags:
+    """An exit handler that tells the agent how far the exit has come. Register it when the script has ended."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+
+    def __call__(self) -> None:
+        # Python joins the script's threads, and then runs the newest exit handler first.
+        self._rank.raise_flag(Flag.THREADS_JOINED)
+
+    def __del__(self) -> None:
+        # Python releases the handlers once all have run, also those that a standby's imports registered before zrun's.
+        if not self._rank.is_forked_child:
+            self._rank.raise_flag(Flag.EXIT_HANDLERS_DONE)
 
 
 def report_finished(rank: RankContext, status: int = 0) -> None:

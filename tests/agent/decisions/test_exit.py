@@ -51,6 +51,14 @@ def test_the_kill_after_a_fault_waits_until_the_rank_that_raised_has_exited() ->
     assert kills(play.say(exited(0, 1)))
 
 
+@pytest.mark.parametrize("is_peer_killed", [False, True])
+def test_after_a_peers_kill_it_waits_for_the_exit_handlers_but_not_for_the_teardown(is_peer_killed):
+    play = raised()
+    play.say(exited(1, signal="SIGKILL") if is_peer_killed else exited(1, 1))
+    assert not kills(play.say(beats(Flag.THREADS_JOINED), ending(1, End.KILL, keep=True)))
+    assert kills(play.say(beats(Flag.THREADS_JOINED | Flag.EXIT_HANDLERS_DONE))) == is_peer_killed
+
+
 @pytest.mark.parametrize(
     ("worked_s", "wait_s"), [(0, IDLE_CLEANUP_S), (3, 3 + IDLE_CLEANUP_S), (60, LONGEST_CLEANUP_S)]
 )

@@ -27,6 +27,13 @@ def test_no_library_is_loaded_and_a_script_without_torch_is_watched(stage: Stage
     assert Flag.RECORDER | Flag.FINISHED | Flag.THREADS_JOINED in stage.heartbeat().read().flags
 
 
+@pytest.mark.parametrize("last_words", ["atexit.register(os._exit, 0)", "finalized = Finalized()"])
+def test_a_flag_is_raised_between_the_exit_handlers_and_the_teardown(stage, last_words):
+    stage.script(f"import atexit, os\nclass Finalized:\n    def __del__(self): os._exit(0)\n{last_words}\n")
+    assert stage.run("train.py") == 0
+    assert (Flag.EXIT_HANDLERS_DONE in stage.heartbeat().read().flags) == last_words.startswith("finalized")
+
+
 def test_files_named_like_standard_modules_are_the_scripts_and_not_zruns(stage: Stage) -> None:
     names = ("queue", "secrets", "random", "select", "json", "statistics")
     for name in names:

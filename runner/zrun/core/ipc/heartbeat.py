@@ -243,6 +243,8 @@ class Flag(IntFlag):
     """The script is in the middle of its own save, and the save is advancing."""
     UNWATCHED = 65536
     """The rank has left its work to child processes or to another program. Unlike REPLACED, it stays raised."""
+    EXIT_HANDLERS_DONE = 1 << 17
+    """All exit handlers have run. Only Python's teardown remains."""
     AWAITS_CHILDREN = 1 << 20
     """The script is blocked until one of its own ranks ends, or a process that has started one."""
     WARNED = 1 << 24

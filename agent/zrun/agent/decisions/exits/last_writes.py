@@ -2,6 +2,9 @@
 
 A rank that has raised still has to run its exit handlers and finalizers, and a healthy rank may be in the middle of the
 script's own save. Either may also be stuck, so each wait has a limit.
+
+If a signal has killed one of the node's ranks, torchrun ends the others at once. zrun then waits for their exit
+handlers, but not for Python's teardown, which takes seconds once a framework is imported.
 """
 
 from typing import Final
@@ -27,11 +30,12 @@ def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
         return None
 
     record = state.record
+    has_killed_rank = any(worker.signal and worker.raised_at is None for worker in record.workers.values())
     # A rank that has raised gets more time for as long as it shows work, up to a limit.
     times = [
         min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
         for worker in record.living_workers
-        if worker.raised_at is not None
+        if worker.raised_at is not None and not (has_killed_rank and Flag.EXIT_HANDLERS_DONE in worker.flags)
     ]
 
     # The kill also waits for snapshots that are under way, until `snapshot_until`. A save's time counts from there.
