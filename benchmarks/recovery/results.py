@@ -72,6 +72,10 @@ class Results:
         """Return the faults that are still to be measured, each once for every trial that it lacks."""
         return [fault for fault in JOBS[job] for _ in range(len(self.cell(job, launcher, fault)), self.settings.trials)]
 
+    @property
+    def complete_jobs(self) -> list[str]:
+        return [job for job in JOBS if not any(self.missing(job, name) for name in launchers_of(job))]
+
     def next_step_s(self, job: str, launcher: str, fault: str) -> float | None:
         """Return a cell's median time, in which a failed recovery is the slowest. It is None if half have failed."""
         times = [outcome.next_step_s or math.inf for outcome in self.cell(job, launcher, fault)]

@@ -77,10 +77,10 @@ def test_new_results_replace_those_in_the_manual():
 
 def test_the_manual_shows_the_stored_results_and_no_others():
     manual = report.MANUAL.read_text()
-    assert PUBLISHED.exists() == report.CHART.exists() == (report.CHART.name in manual)
-    if PUBLISHED.exists():
-        results = Results.load(PUBLISHED)
-        assert report.with_results(manual, results) == manual
+    results = Results.load(PUBLISHED)
+    assert report.with_results(manual, results) == manual
+    assert report.has_chart(results) == report.CHART.exists() == (report.CHART.name in manual)
+    if report.has_chart(results):
         assert chart.draw(results) == report.CHART.read_text()
 
 
