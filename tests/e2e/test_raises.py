@@ -1,8 +1,11 @@
 """A rank raises: its words come before its cleanup, everybody is ended at once, and each log says whose fault it was."""
 
+import gzip
 import json
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -70,6 +73,18 @@ def test_a_failure_on_a_group_destroyed_in_a_finally_is_not_the_cause(make_job: 
     job, incident = ended_by(make_job, "slow_teardown")
     assert (incident["exception"], incident["message"]) == ("ValueError", "bad sample 7"), job.story()
     assert incident["followed"] == [0]
+
+
+@pytest.mark.long
+def test_a_killed_ranks_peer_that_handles_sigterm_completes_its_files_as_under_torchrun(make_job, tmp_path_factory):
+    script = SCRIPT.with_name("survivor.py")
+    bare = tmp_path_factory.mktemp("bare")
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    assert subprocess.run([*torchrun, script], cwd=bare, check=False).returncode == 1
+    job = make_job(str(script), restart=ONCE)
+    assert job.run() == 100, job.story()
+    for folder in (bare, job.folder):
+        assert gzip.decompress((folder / "log-0.gz").read_bytes()) == b"all of it"
 
 
 @pytest.mark.long

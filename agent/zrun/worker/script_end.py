@@ -10,6 +10,7 @@ zrun may have an error of its own to report instead; see `_find_zruns_error`.
 """
 
 import contextlib
+import signal
 import sys
 import threading
 import traceback
@@ -23,6 +24,7 @@ from zrun.watch.errors import report as errors_report
 from zrun.watch.errors.interruptions import retry_if_interrupted
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.script_handlers import scripts_handler
 from zrun.watch.rank.script_kinds import script_kinds_of
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.worker.command.host import Host
@@ -40,6 +42,9 @@ class ExitFlags:
 
     def __init__(self, rank: RankContext) -> None:
         self._rank = rank
+        # zrun's own exit handler ignores the signal, so look now.
+        is_ignored = signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
+        self._survives_sigterm = is_ignored or scripts_handler(signal.SIGTERM) is not None
 
     def __call__(self) -> None:
         # Python joins the script's threads, and then runs the newest exit handler first.
@@ -47,7 +52,7 @@ class ExitFlags:
 
     def __del__(self) -> None:
         # Python releases the handlers once all have run, also those that a standby's imports registered before zrun's.
-        if not self._rank.is_forked_child:
+        if not self._rank.is_forked_child and not self._survives_sigterm:
             self._rank.raise_flag(Flag.EXIT_HANDLERS_DONE)
 
 

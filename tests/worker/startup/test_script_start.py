@@ -34,6 +34,13 @@ def test_a_flag_is_raised_between_the_exit_handlers_and_the_teardown(stage, last
     assert (Flag.EXIT_HANDLERS_DONE in stage.heartbeat().read().flags) == last_words.startswith("finalized")
 
 
+@pytest.mark.parametrize("handler", ["print", "signal.SIG_IGN"])
+def test_that_flag_is_not_raised_for_a_script_that_survives_a_sigterm(stage, handler):
+    stage.script(f"import signal\nsignal.signal(signal.SIGTERM, {handler})\n")
+    assert stage.run("train.py") == 0
+    assert Flag.EXIT_HANDLERS_DONE not in stage.heartbeat().read().flags
+
+
 def test_files_named_like_standard_modules_are_the_scripts_and_not_zruns(stage: Stage) -> None:
     names = ("queue", "secrets", "random", "select", "json", "statistics")
     for name in names:

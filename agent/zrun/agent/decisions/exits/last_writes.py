@@ -4,7 +4,8 @@ A rank that has raised still has to run its exit handlers and finalizers, and a 
 script's own save. Either may also be stuck, so each wait has a limit.
 
 If a signal has killed one of the node's ranks, torchrun ends the others at once. zrun then waits for their exit
-handlers, but not for Python's teardown, which takes seconds once a framework is imported.
+handlers, but not for Python's teardown, which takes seconds once a framework is imported. A script that handles or
+ignores SIGTERM reaches its teardown under torchrun too, so zrun waits for that one.
 """
 
 from typing import Final
