@@ -1,7 +1,7 @@
 """Measures the recovery from faults under zrun, torchrun, NVRx, DLRover and torchft.
 
 Each outcome is stored at once, and the same command continues a run that was cut off. Once the repository's own results
-of a job are complete, the command writes them to the manual. The chart needs both jobs. For a short try:
+are complete, the command writes them to the manual and draws the chart. For a short try:
 
     python -m benchmarks.recovery --results /tmp/try.json --trials 1 --warm-up 0 --launchers zrun torchrun
 
@@ -83,7 +83,7 @@ def main() -> None:
     print(f"\n{report.tables(results)}")
     if failed:
         raise SystemExit(f"not finished: {', '.join(failed)}; the same command continues")
-    if path == PUBLISHED and set(options.jobs) <= set(results.complete_jobs):
+    if path == PUBLISHED and results.is_complete:
         report.publish(results)
         print(f"wrote {report.MANUAL}")
 

@@ -104,24 +104,17 @@ def tables(results: Results) -> str:
     for job, faults in JOBS.items():
         if any(results.cell(job, name, fault) for name in launchers_of(job) for fault in faults):
             parts += [f"These are the medians and ranges for {subjects[job]}:", fault_table(results, job)]
-        else:
-            parts.append(f"There are no results for the {job} job.")
     return "\n\n".join([*parts, launcher_table(results)])
-
-
-def has_chart(results: Results) -> bool:
-    return results.complete_jobs == list(JOBS)
 
 
 def with_results(manual: str, results: Results) -> str:
     """Return the text of the `manual` with these results in place of any earlier ones."""
     before, after = manual.split(NEXT_HEADING)
     before = re.sub(r"### Results\n[^#]*\Z", "", before)
-    picture = f"![{chart.TITLE}](images/{CHART.name})\n\n" if has_chart(results) else ""
+    picture = f"![{chart.TITLE}](images/{CHART.name})\n\n"
     return f"{before}### Results\n\n{picture}{tables(results)}\n\n{NEXT_HEADING}{after}"
 
 
 def publish(results: Results) -> None:
     MANUAL.write_text(with_results(MANUAL.read_text(), results))
-    if has_chart(results):
-        CHART.write_text(chart.draw(results))
+    CHART.write_text(chart.draw(results))

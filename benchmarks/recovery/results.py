@@ -73,8 +73,8 @@ class Results:
         return [fault for fault in JOBS[job] for _ in range(len(self.cell(job, launcher, fault)), self.settings.trials)]
 
     @property
-    def complete_jobs(self) -> list[str]:
-        return [job for job in JOBS if not any(self.missing(job, name) for name in launchers_of(job))]
+    def is_complete(self) -> bool:
+        return not any(self.missing(job, name) for job in JOBS for name in launchers_of(job))
 
     def next_step_s(self, job: str, launcher: str, fault: str) -> float | None:
         """Return a cell's median time, in which a failed recovery is the slowest. It is None if half have failed."""

@@ -79,9 +79,8 @@ def test_the_manual_shows_the_stored_results_and_no_others():
     manual = report.MANUAL.read_text()
     results = Results.load(PUBLISHED)
     assert report.with_results(manual, results) == manual
-    assert report.has_chart(results) == report.CHART.exists() == (report.CHART.name in manual)
-    if report.has_chart(results):
-        assert chart.draw(results) == report.CHART.read_text()
+    assert results.is_complete
+    assert chart.draw(results) == report.CHART.read_text()
 
 
 def test_a_session_needs_its_import_its_creation_and_its_loop():
