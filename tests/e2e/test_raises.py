@@ -76,12 +76,13 @@ def test_a_failure_on_a_group_destroyed_in_a_finally_is_not_the_cause(make_job: 
 
 
 @pytest.mark.long
-def test_a_killed_ranks_peer_that_handles_sigterm_completes_its_files_as_under_torchrun(make_job, tmp_path_factory):
+@pytest.mark.parametrize("handler", ["kept", "removed"])
+def test_a_killed_ranks_peer_completes_its_files_as_under_torchrun(make_job, tmp_path_factory, handler):
     script = SCRIPT.with_name("survivor.py")
     bare = tmp_path_factory.mktemp("bare")
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    assert subprocess.run([*torchrun, script], cwd=bare, check=False).returncode == 1
-    job = make_job(str(script), restart=ONCE)
+    assert subprocess.run([*torchrun, script, handler], cwd=bare, check=False).returncode == 1
+    job = make_job(f"{script} {handler}", restart=ONCE)
     assert job.run() == 100, job.story()
     for folder in (bare, job.folder):
         assert gzip.decompress((folder / "log-0.gz").read_bytes()) == b"all of it"

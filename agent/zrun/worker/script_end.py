@@ -52,7 +52,7 @@ class ExitFlags:
 
     def __del__(self) -> None:
         # Python releases the handlers once all have run, also those that a standby's imports registered before zrun's.
-        if not self._rank.is_forked_child and not self._survives_sigterm:
+        if not self._rank.is_forked_child and not self._survives_sigterm and not open_files.may_be_incomplete():
             self._rank.raise_flag(Flag.EXIT_HANDLERS_DONE)
 
 

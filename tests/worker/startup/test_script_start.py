@@ -41,6 +41,22 @@ def test_that_flag_is_not_raised_for_a_script_that_survives_a_sigterm(stage, han
     assert Flag.EXIT_HANDLERS_DONE not in stage.heartbeat().read().flags
 
 
+@pytest.mark.parametrize(
+    ("opening", "is_awaited"),
+    [
+        ("gzip.open('log.gz', 'wb')", True),
+        ("os.open('native', os.O_RDWR | os.O_CREAT)", True),
+        ("open(__file__)", False),
+        ("tempfile.TemporaryFile()", False),
+        ("logging.FileHandler('closed-at-exit')", False),
+    ],
+)
+def test_that_flag_is_not_raised_while_the_script_has_an_output_open(stage, opening, is_awaited):
+    stage.script(f"import gzip, logging, os, tempfile\nfile = {opening}\n")
+    assert stage.run("train.py") == 0
+    assert (Flag.EXIT_HANDLERS_DONE not in stage.heartbeat().read().flags) == is_awaited
+
+
 def test_files_named_like_standard_modules_are_the_scripts_and_not_zruns(stage: Stage) -> None:
     names = ("queue", "secrets", "random", "select", "json", "statistics")
     for name in names:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import is_metrics
@@ -107,11 +108,9 @@ class OpenOutputs:
             return
 
         with suppress(OSError):  # no descriptor is left for the listing
-            for link in Path("/proc/self/fd").iterdir():
-                with suppress(OSError):  # it was closed
-                    # Descriptors 0 to 2 are the standard streams. A link's mode shows how its file was opened.
-                    if int(link.name) > 2 and link.lstat().st_mode & stat.S_IWUSR and link.is_file():
-                        self._record_open_file(link.readlink())
+            for path in list_files_open_for_writing():
+                with suppress(OSError):  # its storage has failed
+                    self._record_open_file(path)
         # With many open files, look less often, so that this takes at most 0.5 % of the time.
         self._next_poll_at = time.monotonic() + max(_POLL_S, 200 * (time.monotonic() - started_at))
 

@@ -1,11 +1,17 @@
-"""Writes out what the script's files have buffered, where its process may end without Python's teardown."""
+"""Looks after the script's open files, where its process may end without Python's teardown."""
 
 import contextlib
 import gc
 import io
 import os
 import stat
+from pathlib import Path
 from typing import Any, Final
+
+from zrun.core import env
+from zrun.core.host.procfs import list_files_open_for_writing
+from zrun.core.run_dir import RunFolder
+from zrun.watch.rank.context import spool_folder
 
 BUFFERED_TYPES: Final = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom})
 
@@ -18,3 +24,15 @@ def flush_all() -> None:
         with contextlib.suppress(Exception):  # closed, or a full disk
             if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # a pipe or socket could block
                 file.flush()
+
+
+def may_be_incomplete() -> bool:
+    """Whether the script still has a file open for writing, such as an archive that only its finalizer completes."""
+    own_folders = [spool_folder(), env.get(env.SHM_DIR)]
+    if run_dir := env.get(env.RUN_DIR):  # the script may write to the rest of it
+        own_folders.append(RunFolder(Path(run_dir)).resume_audit_dir)
+    own_prefixes = tuple(f"{os.path.realpath(folder)}/" for folder in own_folders if folder)
+    try:
+        return any(not str(path).startswith(own_prefixes) and path.exists() for path in list_files_open_for_writing())
+    except OSError:
+        return True

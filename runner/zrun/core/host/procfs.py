@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from stat import S_IWUSR
 from typing import Final, NamedTuple
 
 _LONGEST_COMMAND: Final = 60
@@ -48,6 +49,20 @@ def list_or_empty(folder: Path) -> list[Path]:
         return list(folder.iterdir())
     except OSError:
         return []
+
+
+def list_files_open_for_writing() -> list[Path]:
+    """Return the regular files that this process has open for writing, apart from its standard streams.
+
+    The path of a deleted file ends in " (deleted)". Raises OSError if no descriptor is left for the listing.
+    """
+    paths = []
+    for link in (PROC / "self" / "fd").iterdir():
+        with suppress(OSError):  # it was closed
+            # A link's mode shows how its file was opened.
+            if int(link.name) > 2 and link.lstat().st_mode & S_IWUSR and link.is_file():
+                paths.append(link.readlink())
+    return paths
 
 
 @dataclass(frozen=True, slots=True)

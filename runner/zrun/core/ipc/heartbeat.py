@@ -244,7 +244,7 @@ class Flag(IntFlag):
     UNWATCHED = 65536
     """The rank has left its work to child processes or to another program. Unlike REPLACED, it stays raised."""
     EXIT_HANDLERS_DONE = 1 << 17
-    """All exit handlers have run. Only Python's teardown remains. Not raised if the script survives a SIGTERM."""
+    """Only Python's teardown remains. Not raised if the script survives a SIGTERM, or has a file open for writing."""
     AWAITS_CHILDREN = 1 << 20
     """The script is blocked until one of its own ranks ends, or a process that has started one."""
     WARNED = 1 << 24

@@ -5,7 +5,8 @@ script's own save. Either may also be stuck, so each wait has a limit.
 
 If a signal has killed one of the node's ranks, torchrun ends the others at once. zrun then waits for their exit
 handlers, but not for Python's teardown, which takes seconds once a framework is imported. A script that handles or
-ignores SIGTERM reaches its teardown under torchrun too, so zrun waits for that one.
+ignores SIGTERM reaches its teardown under torchrun too, so zrun waits for that one. Any script may reach it under a
+launcher that reacts later, such as srun, so zrun also waits for a rank that still has a file open for writing.
 """
 
 from typing import Final
