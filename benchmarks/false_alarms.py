@@ -4,7 +4,7 @@
 
 Cases: noise (log-normal steps, evaluations, a 20 s compilation, 3 s machine-wide pauses, 2x CPU oversubscription), save
 (a 20 s save on rank 0), loader (10 s without data), compile (20 s on one rank), suspend (a scheduler's SIGSTOP and
-SIGCONT of all processes). Uses the default watchdog settings. Exits with 1 if a job was stopped or restarted.
+SIGCONT of the ranks). Uses the default watchdog settings. Exits with 1 if a job was stopped or restarted.
 """
 
 import argparse
@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -30,9 +31,16 @@ SUSPEND_S: Final = 20.0
 class Seen:
     state: str
     attempts: int
-    suspicions: int
-    words: tuple[str, ...]
+    suspicions: tuple[str, ...]
+    shown: int
+    """How many suspicions lasted long enough for the console."""
     seconds: float
+
+
+def send_signal(pids: list[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 class Case:
@@ -48,14 +56,15 @@ class Case:
         env = {k: v for k, v in os.environ.items() if not k.startswith("ZRUN_")}
         env |= {"XDG_STATE_HOME": str(self.folder / "state"), "OMP_NUM_THREADS": "1", "NOISY_FOLDER": str(self.folder)}
         self.began = time.monotonic()
-        self.launch = subprocess.Popen(
-            [sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"],
-            cwd=self.folder,
-            env=env,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,
-        )
+        with (self.folder / "console").open("wb") as console:
+            self.launch = subprocess.Popen(
+                [sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"],
+                cwd=self.folder,
+                env=env,
+                stdout=console,
+                stderr=console,
+                start_new_session=True,
+            )
 
     def over(self) -> bool:
         return self.launch.poll() is not None
@@ -80,21 +89,19 @@ class Case:
     def pause(self, seconds: float, *, ranks_only: bool) -> None:
         """SIGSTOP of everything (or of the ranks and what started them), and SIGCONT."""
         pids = self.pids(ranks_only=ranks_only)
-        for number in (signal.SIGSTOP, signal.SIGCONT):
-            for pid in pids:
-                try:
-                    os.kill(pid, number)
-                except ProcessLookupError:
-                    pass
-            if number is signal.SIGSTOP:
-                time.sleep(seconds)
+        try:
+            send_signal(pids, signal.SIGSTOP)
+            time.sleep(seconds)
+        finally:
+            send_signal(pids, signal.SIGCONT)
 
     def seen(self) -> Seen:
         [run_dir] = (self.folder / "runs").iterdir()
         verdict = json.loads((run_dir / "verdict.json").read_text())
         events = [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]
-        words = tuple(e["headline"] for e in events if e.get("decision") == "incident-opened")
-        return Seen(verdict["state"], len(verdict["attempts"]), len(words), words, time.monotonic() - self.began)
+        suspicions = tuple(event["headline"] for event in events if event.get("decision") == "incident-opened")
+        shown = (self.folder / "console").read_text().count(" suspected: ")
+        return Seen(verdict["state"], len(verdict["attempts"]), suspicions, shown, time.monotonic() - self.began)
 
 
 def run(name: str, steps: int) -> Seen:
@@ -117,8 +124,8 @@ def run(name: str, steps: int) -> Seen:
             time.sleep(0.2)
         return case.seen()
     finally:
-        for process in load:
-            process.kill()
+        for process in [*load, case.launch]:
+            process.terminate()
             process.wait()
         shutil.rmtree(case.folder, ignore_errors=True)
 
@@ -136,10 +143,10 @@ def main() -> int:
         killed += bad
         print(
             f"{name:8} {'KILLED' if bad else 'lived':7} {seen.state}, {seen.attempts} attempt(s), "
-            f"{seen.seconds:.0f} s, suspected {seen.suspicions} x",
+            f"{seen.seconds:.0f} s, suspected {len(seen.suspicions)} x, shown {seen.shown} x",
             flush=True,
         )
-        for text in seen.words:
+        for text in seen.suspicions:
             print(f"         suspected: {text}")
     print(f"false kills: {killed} (bar: 0)")
     return 1 if killed else 0

@@ -9,8 +9,7 @@ A dozen ranks run zrun's Checkpointer in threads, and every other rank sends wha
 offsets and file names. The messages to an ordinary rank are recorded. That rank then runs alone on the recording, to
 measure its CPU time (the least of three runs) and its peak memory (Python's allocations).
 
-Rank 0's plan and commit are CPU time too. The commit in format 2, which lists every shard, does not fit into memory at
-thousands of ranks. It is measured for 64 of the ranks' messages and scaled up.
+Rank 0's plan and commit are CPU time too.
 """
 
 import argparse
@@ -30,7 +29,7 @@ from unittest.mock import patch
 import torch
 
 from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, snapshot_file_name
-from zrun.formats.checkpoint.manifest import MANIFEST, Chunk, Manifest, TensorEntry
+from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.compatibility import Layout
 from zrun.state.components.progress import Progress
@@ -307,26 +306,6 @@ def measure_job(world):
         return seconds, memory, job.rank_zero_s, (job.folder / "checkpoints/step-000001" / MANIFEST).stat().st_size
 
 
-def listing_commit(world, sample=64):
-    """The seconds and bytes of a manifest in format 2: parse each rank's chunks, group them by tensor, and encode."""
-    chunks = [
-        [shard.name, "F32", shard.shape, {"offsets": shard.offsets, "shape": shard.local.shape}]
-        for shard in State(0, world).shards
-        if shard.shape
-    ]
-    for number, chunk in enumerate(chunks):
-        chunk[3] |= {"file": "rank-0.safetensors", "start": number << 16, "end": number + 1 << 16, "digest": "0" * 73}
-    stored = sum(rows_of(shape[0], rank, world)[1] > 0 for shape in SHAPES.values() for rank in range(world))
-    message, tensors, scale = json.dumps(chunks), {}, stored / len(SHAPES) / sample
-    started = time.process_time()
-    for name, dtype, shape, chunk in sorted(
-        (c for _ in range(sample) for c in json.loads(message)), key=lambda c: c[0]
-    ):
-        tensors.setdefault(name, TensorEntry(dtype, shape, [])).chunks.append(Chunk(**chunk))
-    text = Manifest("j", "j", 1, 1, None, world, "fsdp", "", [], tensors, {}).to_json()
-    return (time.process_time() - started) * scale, len(text) * scale
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("worlds", nargs="*", type=int, default=[64, 512, 4096], metavar="WORLD_SIZE")
@@ -345,11 +324,9 @@ def main():
                 f"  {phase:20} {seconds[phase]:5.2f} s ({seconds[phase] / first[0][phase]:.2f} x), "
                 f"{memory[phase] / 1e6:5.1f} MB ({memory[phase] / first[1][phase]:.2f} x)"
             )
-        commit_s, (old_s, old_size) = rank_zero_s[SAVE, True], listing_commit(world)
         print(
             f"  rank 0: plan {rank_zero_s[FIRST, False]:.2f} s, after a lost node {rank_zero_s[PEER, False]:.2f} s, "
-            f"commit {commit_s:.2f} s, manifest {size / 1e6:.1f} MB; "
-            f"in format 2: commit {old_s:.1f} s ({old_s / commit_s:.0f} x), manifest {old_size / 1e6:.0f} MB",
+            f"commit {rank_zero_s[SAVE, True]:.2f} s, manifest {size / 1e6:.1f} MB",
             flush=True,
         )
 
