@@ -33,7 +33,7 @@ def summarize(values: Sequence[float]) -> str:
 
 def print_heading(count: int, sides: Sequence[str]) -> None:
     title = f"median (range) of {count} pairs"
-    print(f"\n{title:30}{sides[0]:30}{sides[1]:30}ratio")
+    print(f"\n{title:30}{sides[0]:32} {sides[1]:32} ratio")
 
 
 def print_row(name: str, values: Sequence[float], baselines: Sequence[float]) -> None:
@@ -41,4 +41,4 @@ def print_row(name: str, values: Sequence[float], baselines: Sequence[float]) ->
     ratio = ""
     if all(baselines):
         ratio = summarize([value / baseline for value, baseline in zip(values, baselines, strict=True)])
-    print(f"{name:30}{summarize(values):30}{summarize(baselines):30}{ratio}", flush=True)
+    print(f"{name:30}{summarize(values):32} {summarize(baselines):32} {ratio}", flush=True)
