@@ -81,6 +81,7 @@ def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
     tests = [
         "tests/integrations/test_finished_trainer.py",
         "tests/integrations/test_restarts.py",
+        "tests/integrations/test_trainer_engine.py::test_sharded_models[deepspeed]",
         "tests/state/engines/test_engines.py::test_zero2_and_zero3",
     ]
     subprocess.run(

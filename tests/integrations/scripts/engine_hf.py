@@ -156,6 +156,7 @@ def write(case, key, value):
 def zero(stage):
     sizes = dict.fromkeys(("train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto")
     config = sizes | {"zero_optimization": {"stage": stage}, "gradient_clipping": "auto"}
+    config["fp16"] = {"enabled": False}  # without this, transformers 4 casts the inputs to fp16
     return {"deepspeed": config, "use_cpu": False, "optim": "adamw_torch"}
 
 
