@@ -158,8 +158,7 @@ class Slurm:
         gone |= {parents[pid] for pid in gone if "slurmstepd" in name_of(parents.get(pid, 0))}
         while more := {pid for pid, parent in parents.items() if parent in gone} - gone:
             gone |= more  # ranks say nothing of Slurm, but they descend from those who do
-        kill(gone, signal.SIGSTOP)  # nobody may tell of another's end
-        kill(gone)
+        kill_at_once(gone)
         daemon.wait()
 
     def command(self, *argv: str, text: str | None = None) -> str:
@@ -223,6 +222,10 @@ def parent_of(pid: int) -> int:
         return 0
 
 
+def depth_of(pid: int) -> int:
+    return 1 + depth_of(parent_of(pid)) if pid else 0
+
+
 def name_of(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text()
@@ -234,6 +237,14 @@ def kill(pids: Iterable[int], number: int = signal.SIGKILL) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)
+
+
+def kill_at_once(pids: set[int]) -> None:
+    """Kill the processes so that none reacts to another's end."""
+    kill(pids, signal.SIGSTOP)
+    # Children die first. A parent's death can orphan their process group, and the kernel then sends them SIGHUP and
+    # SIGCONT (see _exit(2)). srun would wake, and kill its tasks on the other nodes.
+    kill(sorted(pids, key=depth_of, reverse=True))
 
 
 def free_ports(count: int) -> list[int]:

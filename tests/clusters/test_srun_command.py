@@ -4,14 +4,13 @@ import json
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import psutil
 import pytest
-from tests.clusters.slurm import Slurm, environment, free_ports, kill, name_of, parent_of, processes
+from tests.clusters.slurm import Slurm, environment, free_ports, kill, kill_at_once, name_of, parent_of, processes
 from tests.e2e.conftest import SCRIPTS, ZRUN
 
 WITHIN_S = 300
@@ -65,8 +64,7 @@ class Step:
             kill([pid for pid in pids if "slurmstepd" in name_of(parent_of(pid))])
             return
         pids |= {child.pid for pid in pids for child in psutil.Process(pid).children(recursive=True)}
-        kill(pids, signal.SIGSTOP)
-        kill(pids)
+        kill_at_once(pids)
 
     def verdict(self):
         (path,) = self.folder.glob("runs/*/verdict.json")
