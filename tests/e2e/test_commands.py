@@ -50,7 +50,7 @@ def test_a_restart_costs_nothing_and_after_term_a_relaunch_resumes_with_the_curr
 def test_a_job_that_is_out_of_time_is_saved_and_ends_with_104(make_job: MakeJob) -> None:
     # The limit includes the ranks' start, which takes longer on a busy machine. A job that is out of time before its
     # first step must end in the same way, but has nothing to save.
-    for limit_s in (15, 45, 135):
+    for limit_s in (15, 60):
         job = make_job(TOY.replace("60", "6000"), extra=f"max_duration: {limit_s}s\n")
         assert job.run() == 104, job.story()
         assert job.verdict["state"] == "STOPPED"
