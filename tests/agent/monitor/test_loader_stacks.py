@@ -62,8 +62,10 @@ def test_a_stuck_worker_shows_its_line_and_every_worker_survives(tmp_path, metho
 
     def settled():
         stacks = asyncio.run(loader_stacks.stacks_of_workers(rank.pid, without_py_spy))
-        found = len(stacks), loader_stacks.busy_line(stacks, UserCode())
-        return found == (3 if expected else 2, expected) and stacks
+        # A worker answers before it has reached its loop, and is then rightly shown as busy.
+        waiting = sum(" in get\n" in stack for stack in stacks)
+        found = len(stacks), waiting, loader_stacks.busy_line(stacks, UserCode())
+        return found == (3 if expected else 2, 2, expected) and stacks
 
     try:
         until("a worker that reads", (tmp_path / "reading").exists)
@@ -76,6 +78,8 @@ def test_a_stuck_worker_shows_its_line_and_every_worker_survives(tmp_path, metho
         assert rank.communicate(timeout=60)[0] == "4\n"
     finally:
         syscalls.kill_group(rank.pid)
+        rank.stdin.close()
+        rank.stdout.close()
         rank.wait()
 
 
