@@ -481,6 +481,14 @@ AT_ONCE = {
         "builtins.epochs belongs to a library",
     ),
     "a counter that is used twice": (script(after="for epoch in range(2): pass"), "variable epoch again"),
+    "a dead weak proxy in a list": (
+        script(set_up="listeners = [weakref.proxy(set())]", result="len(listeners)"),
+        "main.listeners[0] is a weak proxy whose object is gone",
+    ),
+    "a dead weak proxy in the dataset": (
+        script(set_up="data.owner = weakref.proxy(set())"),
+        "main.loader.dataset.owner is a weak proxy whose object is gone",
+    ),
 }
 
 ON_RESUME = {

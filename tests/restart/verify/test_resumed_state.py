@@ -7,6 +7,7 @@ import pytest
 import torch
 from tests.support.restart.resumed_state import RESET, adam, results, set_rate
 from tests.support.restart.verification import start
+from tests.support.state.proxies import add_dead_proxies
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
@@ -39,6 +40,14 @@ def load(attempt, parts=None):
 def test_every_optimizer_must_get_its_state_back(start, split, parts, expected):
     save(adam(start(1), split=split).train(3)).train()
     assert results(load(adam(start(2), split=split), parts).train(2)) == expected
+
+
+@pytest.mark.parametrize(("parts", "expected"), [(3, (["optimizer", "data"], [])), (2, ([], [RESET]))])
+def test_an_optimizer_that_an_earlier_training_has_left_does_not_disable_the_check(start, parts, expected):
+    earlier = torch.optim.SGD([torch.ones(1)])
+    add_dead_proxies(earlier)  # as Lightning's has, once its strategy is collected
+    save(adam(start(1), split=True).train(3)).train()
+    assert results(load(adam(start(2), split=True), parts).train(2)) == expected
 
 
 def test_the_state_of_another_step_is_noticed(start):

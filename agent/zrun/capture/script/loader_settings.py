@@ -17,6 +17,7 @@ from zrun.state.audit.exemptions import Exemptions
 from zrun.state.data.object_access import dict_of, set_attribute
 from zrun.state.data.walker import Walker
 from zrun.watch.objects import digests
+from zrun.watch.objects.proxies import is_dead_proxy
 
 _SETTINGS_DEPTH: Final = 3
 
@@ -73,7 +74,7 @@ def _settings_of(owner: Any, path: str, depth: int = _SETTINGS_DEPTH) -> Iterato
     A change of a private attribute, or of one below `depth`, goes unnoticed.
     """
     for name, value in list(dict_of(owner).items()):
-        if name.startswith("_") or isinstance(value, (type, ModuleType)):
+        if name.startswith("_") or is_dead_proxy(value) or isinstance(value, (type, ModuleType)):
             continue
         if type(value) in digests.SCALARS:
             yield f"{path}.{name}", value

@@ -24,6 +24,7 @@ from zrun.capture.variables.views.view import DIGESTED, Kind, UnseenError, View
 from zrun.capture.variables.views.viewer import Viewer
 from zrun.capture.variables.watched import WatchedValues
 from zrun.state.data.walker import Found, Walker
+from zrun.watch.objects.proxies import is_dead_proxy
 
 _NOT_ENTERED: Final = frozenset({Kind.TENSOR, Kind.HELD, Kind.SHARDED, Kind.ARRAY_VIEW, Kind.FIXED, Kind.RANDOM})
 """The kinds of value that the Walker may take for leaves, without asking what they hold."""
@@ -196,6 +197,7 @@ class GraphSurvey(Walker):
         link_items = self._linker.link_items if view.keys is None else self._linker.link_keyed_items
         items = link_items(node, view)
         members = self._linker.link_members(node, view, entry.value)
+        _refuse_dead_proxies(entry.path, _Children(items, members))
 
         # The Walker takes items only from containers. Other items become members, so a tensor's storage is "(0)".
         if view.kind not in {Kind.LIST, Kind.TUPLE, Kind.DICT}:
@@ -220,3 +222,11 @@ class GraphSurvey(Walker):
     def members(self, entry: Found) -> Mapping[str, Any] | None:
         children = self._children.pop(id(entry.value), None)  # the Walker has asked for the items already
         return None if children is None else children.members
+
+
+def _refuse_dead_proxies(path: str, children: _Children) -> None:
+    """The Walker would pass over a weak proxy whose object is gone, and its reserved node would stay empty."""
+    dead = [f"{path}[{key}]" for key, item in children.items if is_dead_proxy(item)]
+    dead += [f"{path}.{name}" for name, member in children.members.items() if is_dead_proxy(member)]
+    if dead:
+        raise refuse_value(dead[0], "is a weak proxy whose object is gone")

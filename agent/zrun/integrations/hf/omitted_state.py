@@ -16,6 +16,7 @@ from zrun.integrations.hf.checkpoints import LOAD_METHODS
 from zrun.integrations.hf.parts import second_models
 from zrun.state.attributes.attributes import Attributes, by_class
 from zrun.state.attributes.survey import AttributeSurvey
+from zrun.state.data.object_access import attributes_of
 from zrun.state.data.walker import CONTAINERS
 from zrun.watch.objects import digests
 from zrun.watch.objects.shards import is_sharded
@@ -50,7 +51,7 @@ def _contains_tensors(value: Any) -> bool:
 def _fingerprint_models(trainer: Any) -> dict[str, Any]:
     models = second_models(trainer)
     for name, callback in by_class(trainer.callback_handler.callbacks).items():
-        callback_attributes = getattr(callback, "__dict__", {}).items()
+        callback_attributes = attributes_of(callback).items()
         models |= {f"{name}.{key}": value for key, value in callback_attributes if isinstance(value, nn.Module)}
 
     # A further model may share parameters with the trained one. Those are in the checkpoint, so their changes are fine.

@@ -9,6 +9,7 @@ from zrun.integrations.hf.checkpoints import LOAD_METHODS
 from zrun.integrations.hf.loop_state import COUNTERS, LoopState
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.attributes.attributes import Attributes, by_class
+from zrun.state.data.object_access import attributes_of
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.resume.managed_state import TrainingParts
 
@@ -60,7 +61,7 @@ def second_models(trainer: Any) -> dict[str, nn.Module]:
     """The trainer's other models, such as DPO's reference, by attribute. A loss that contains the model is not one."""
     seen = set(map(id, trainer.model_wrapped.parameters())) | set(map(id, trainer.model.parameters()))
     models = {}
-    for name, value in vars(trainer).items():
+    for name, value in attributes_of(trainer).items():
         parameter_ids = set(map(id, value.parameters())) if isinstance(value, nn.Module) else None
         if parameter_ids and seen.isdisjoint(parameter_ids):
             models[name] = value

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from torch.optim import Optimizer
 
 from zrun.core.errors import CheckpointError
+from zrun.watch.objects.proxies import is_dead_proxy
 
 
 def local_optimizer(optimizer: Optimizer) -> Optimizer:
@@ -30,6 +31,8 @@ def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
     # This is a breadth-first search: an optimizer that is appended below is searched in its turn.
     for name, optimizer in named_optimizers:
         for attribute, value in vars(local_optimizer(optimizer)).items():
+            if is_dead_proxy(value):
+                continue
             # The candidates are the attribute's value, or its elements if it is a container. torch's `state` is not
             # searched, because it only has the data of each parameter.
             candidates = {attribute: value}
@@ -38,7 +41,7 @@ def with_nested(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
                 candidates = {
                     f"{attribute}.{index}": element
                     for index, element in enumerate(elements)
-                    if isinstance(element, Optimizer)
+                    if not is_dead_proxy(element) and isinstance(element, Optimizer)
                 }
             for label, candidate in candidates.items():
                 if isinstance(candidate, Optimizer) and id(candidate) not in seen:

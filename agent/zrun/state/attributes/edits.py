@@ -23,6 +23,7 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.state.attributes.attribute_values import entries_of, is_clock
 from zrun.watch.objects.digests import is_array
+from zrun.watch.objects.proxies import is_dead_proxy
 
 _MAX_KEYS: Final = 64
 _MAX_DEPTH: Final = 3
@@ -33,6 +34,8 @@ def outline(value: Any, depth: int = _MAX_DEPTH) -> dict[str, Any]:
     """Describe a value by its `kind`, and by its `number`, its `shape` or the outlines of its `entries`."""
     if value is None:
         return {"kind": "other", "none": True}
+    if is_dead_proxy(value):
+        return {"kind": "other"}
     if type(value) in {bool, int, float}:
         return {"kind": "number", "number": repr(value)}
     if isinstance(value, torch.Tensor) or is_array(value):

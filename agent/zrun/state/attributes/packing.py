@@ -23,6 +23,7 @@ from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data.object_access import attributes_of
 from zrun.state.data.walker import Found
 from zrun.watch.objects.digests import SCALARS
+from zrun.watch.objects.proxies import is_dead_proxy
 
 _PLAIN_FACTORIES: Final = (None, int, float, str, list, dict, set)
 _NOT_NUMBERS: Final = SCALARS - {int, float}
@@ -60,7 +61,7 @@ class Packer:
 
     def _pack(self, value: Any, path: str, readings: _Readings) -> Any:
         kind = type(value)
-        if kind in _NOT_NUMBERS or isinstance(value, torch.Tensor):
+        if kind in _NOT_NUMBERS or is_dead_proxy(value) or isinstance(value, torch.Tensor):
             return value  # numbers are examined below, because they may be readings
         if kind in SEQUENCES:
             inside = _Readings.KEEP_DISTANCE if readings is _Readings.START_OVER else _Readings.UNCHANGED

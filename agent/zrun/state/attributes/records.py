@@ -13,7 +13,7 @@ It may also have:
 """
 
 from collections.abc import Mapping
-from itertools import repeat
+from itertools import filterfalse, repeat
 from typing import Any, Final
 
 import torch
@@ -32,6 +32,7 @@ from zrun.state.data.walker import CONTAINERS, Found, is_random_generator
 from zrun.state.tensors import placement
 from zrun.state.tensors.values import encode
 from zrun.watch.objects.digests import is_dense
+from zrun.watch.objects.proxies import is_dead_proxy
 from zrun.watch.objects.shards import is_sharded
 
 TOO_LONG: Final = f"has more than {MAX_VALUES} values or {MAX_TENSORS} tensors"
@@ -116,7 +117,8 @@ def values_in(value: Any) -> list[Any]:
         if isinstance(current, CONTAINERS):
             if len(values) + len(current) > MAX_VALUES:
                 return []
-            values += current.values() if isinstance(current, dict) else current
+            items = list(current.values() if isinstance(current, dict) else current)
+            values += filterfalse(is_dead_proxy, items)
     return values
 
 

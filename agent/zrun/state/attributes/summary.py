@@ -43,5 +43,6 @@ def _is_sampled(survey: AttributeSurvey, path: str, container: Any) -> bool:
     if path in survey.partly_examined_values or len(container) > MAX_VALUES:
         return True
     # A smaller container is sampled only if it holds tensors or containers, judging by one item, and too many of them.
-    has_structure = any(isinstance(element, (torch.Tensor, *CONTAINERS)) for _, element in survey.sample(container, 1))
+    kinds = (type(element) for _, element in survey.sample(container, 1))
+    has_structure = any(issubclass(kind, (torch.Tensor, *CONTAINERS)) for kind in kinds)
     return has_structure and len(survey.sample(container, MAX_VALUES)) < len(container)

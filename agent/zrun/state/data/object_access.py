@@ -12,18 +12,22 @@ from types import FunctionType, MethodType
 from typing import Any, Final
 
 from zrun.core.diagnosis.script_errors import is_for_script
+from zrun.watch.objects.proxies import is_dead_proxy
 
 _READ_TRIES: Final = 4
 """How often a container is read if another thread changes it meanwhile."""
 
 
 def attributes_of(owner: Any) -> dict[str, Any]:
-    """Return the attributes in an object's `__dict__`, then those in its slots. Runs none of its code."""
+    """Return the attributes in an object's `__dict__`, then those in its slots. Runs none of its code.
+
+    A weak proxy whose object is gone is left out.
+    """
     attributes = dict(dict_of(owner))
     for name, slot in _slots_of(type(owner)).items():
         with suppress(AttributeError):  # not set yet
             attributes[name] = slot.__get__(owner)
-    return attributes
+    return {name: value for name, value in attributes.items() if not is_dead_proxy(value)}
 
 
 def dict_of(owner: Any) -> Mapping[str, Any]:

@@ -20,6 +20,7 @@ from torch.utils.data import Dataset, IterableDataset, Sampler
 from zrun.state.data.object_access import attributes_of, items_of, set_attribute
 from zrun.state.data.walker import Walker
 from zrun.watch.objects.digests import SCALARS, checksum, is_array, is_dense
+from zrun.watch.objects.proxies import is_dead_proxy
 
 _CONTAINERS: Final = frozenset({list, tuple, set, deque, dict, defaultdict, OrderedDict, Counter})
 _first_seen: Final[weakref.WeakKeyDictionary[Any, dict[str, Any]]] = weakref.WeakKeyDictionary()
@@ -62,7 +63,9 @@ def inner_streams(owner: Any) -> dict[str, Any]:
             streams[name] = value
         elif isinstance(value, list | tuple | dict) and not is_plain_data(value):
             items = enumerate(value.values() if isinstance(value, dict) else value)
-            streams |= {f"{name}[{index}]": member for index, member in items if isinstance(member, IterableDataset)}
+            for index, member in items:
+                if not is_dead_proxy(member) and isinstance(member, IterableDataset):
+                    streams[f"{name}[{index}]"] = member
     return streams
 
 

@@ -14,6 +14,7 @@ from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
 from zrun.state.data import generators, worker_generators
 from zrun.watch.objects.global_states import current_states
+from zrun.watch.objects.proxies import is_dead_proxy
 from zrun.watch.rank.context import current_rank
 
 _SEARCHED_ATTRIBUTES: Final = (
@@ -60,6 +61,8 @@ def find_places(loader: Any) -> Places:
     # The list grows during the loop.
     for path, owner in owners:
         for name, value in getattr(owner, "__dict__", {}).items():
+            if is_dead_proxy(value):
+                continue
             # A collator may begin with `self.generator = None`, and create the generator for its first batch.
             is_created_late = value is None and name == "generator"
             if is_created_late or _generator_state(value) is not None:

@@ -17,6 +17,7 @@ import torch
 
 from zrun.state.tensors.values import decode, encode
 from zrun.watch.objects.digests import is_array, is_dense
+from zrun.watch.objects.proxies import is_dead_proxy
 
 ITEM_BYTES: Final = 16
 """What `fits` counts for each item of a container."""
@@ -28,6 +29,8 @@ def fits(value: Any, limit: int) -> bool:
     pending = [value]
     while pending and size <= limit:
         item = pending.pop()
+        if is_dead_proxy(item):
+            continue
         if isinstance(item, (str, bytes)):
             size += len(item)
         elif isinstance(item, (dict, list, tuple, set, frozenset, deque)):

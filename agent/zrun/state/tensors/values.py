@@ -15,6 +15,7 @@ import torch
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.rank_secrets import hide_in_state, reveal_in_state
 from zrun.watch.objects.digests import is_array
+from zrun.watch.objects.proxies import is_dead_proxy
 from zrun.watch.objects.shards import Replication, Shard, is_wrapper, make_shard
 
 _TAG: Final = "~"
@@ -40,6 +41,8 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
     if kind is str:
         # This replaces the job's declared secrets with references, which `reveal_in_state` resolves.
         return hide_in_state(value)
+    if is_dead_proxy(value):
+        raise CheckpointError(f"{where} is a weak proxy whose object is gone")
     if isinstance(value, float) and (kind is float or kind.__module__ == "numpy"):
         number = float(value)
         return number if math.isfinite(number) else {"~float": repr(number)}

@@ -13,6 +13,8 @@ from zlib import crc32
 
 import torch
 
+from zrun.watch.objects.proxies import is_dead_proxy
+
 SCALARS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
 _SAMPLED_ELEMENTS: Final = 256
 """About this many elements are read of a tensor, an array or a string."""
@@ -37,7 +39,7 @@ def is_array(value: Any) -> bool:
 def is_dense(value: Any) -> bool:
     """Whether `value` is a tensor whose elements are stored in its own strided memory."""
     return (
-        isinstance(value, torch.Tensor)
+        issubclass(type(value), torch.Tensor)
         # A subclass with its own dispatch, such as DTensor, may only wrap other tensors.
         and type(value).__torch_dispatch__ is torch.Tensor.__torch_dispatch__
         and not torch.nn.parameter.is_lazy(value)
@@ -77,6 +79,8 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
 
 def leaves(value: Any, depth: int = _MAX_DEPTH) -> Iterator[Any]:
     """The values inside nested containers; only a few from each long container."""
+    if is_dead_proxy(value):
+        return
     if isinstance(value, torch.Tensor) or type(value) in SCALARS or not depth:
         yield value
         return

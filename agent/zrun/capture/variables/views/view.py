@@ -25,7 +25,7 @@ import torch
 
 from zrun.capture.script import frames
 from zrun.core.compat import StrEnum
-from zrun.state.data.object_access import attributes_of
+from zrun.state.data.object_access import attributes_of, dict_of
 
 
 class Kind(StrEnum):
@@ -115,7 +115,8 @@ def state_attributes(value: Any) -> dict[str, Any]:
     Python's special names are left out. So is the bookkeeping of `fully_shard`, `__composable...`, whose name is random
     and would not match after a restart.
     """
-    attributes = attributes_of(value).items()
+    # `attributes_of` leaves out a dead weak proxy. It must be seen here, or a resume would delete the attribute.
+    attributes = {**dict_of(value), **attributes_of(value)}.items()
     return {
         name: member for name, member in attributes if not (frames.is_special(name) or name.startswith("__composable"))
     }
