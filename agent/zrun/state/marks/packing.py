@@ -12,6 +12,7 @@ import json
 import zlib
 from collections import deque
 from typing import Any, Final
+from weakref import ProxyTypes
 
 import torch
 
@@ -29,7 +30,7 @@ def fits(value: Any, limit: int) -> bool:
     pending = [value]
     while pending and size <= limit:
         item = pending.pop()
-        if is_dead_proxy(item):
+        if issubclass(type(item), ProxyTypes) and is_dead_proxy(item):  # this runs in every step, so avoid the call
             continue
         if isinstance(item, (str, bytes)):
             size += len(item)

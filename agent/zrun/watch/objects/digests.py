@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from itertools import islice
 from typing import Any, Final
+from weakref import ProxyTypes
 from zlib import crc32
 
 import torch
@@ -79,7 +80,7 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
 
 def leaves(value: Any, depth: int = _MAX_DEPTH) -> Iterator[Any]:
     """The values inside nested containers; only a few from each long container."""
-    if is_dead_proxy(value):
+    if issubclass(type(value), ProxyTypes) and is_dead_proxy(value):  # this runs in every step, so avoid the call
         return
     if isinstance(value, torch.Tensor) or type(value) in SCALARS or not depth:
         yield value
