@@ -1,5 +1,6 @@
 """A weak proxy whose object is gone holds nothing. zrun passes over it, and saves the rest."""
 
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from zrun.core.errors import CheckpointError
 from zrun.integrations.hf.omitted_state import watch_models
+from zrun.state.data.object_access import attributes_of
 from zrun.state.data.sampler_state import inner_streams
 from zrun.state.loaders.own_generators import find_places
 from zrun.state.marks.dataset_attributes import DatasetAttributes
@@ -88,3 +90,17 @@ def test_a_second_model_of_a_trainer_is_watched():
     assert omitted() == []
     trainer.teacher.weight.data += 1
     assert omitted() == ["teacher"]
+
+
+def test_a_live_proxy_is_kept_and_its_object_runs_no_code():
+    calls = []
+
+    class Lazy:
+        def __getattribute__(self, name):
+            calls.append(name)
+            return super().__getattribute__(name)
+
+    lazy = Lazy()
+    owner = Callback(live=weakref.proxy(lazy), dead=dead_proxy(), dead_function=weakref.proxy(lambda: None))
+    assert list(attributes_of(owner)) == ["live"]
+    assert calls == []

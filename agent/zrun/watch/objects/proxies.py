@@ -5,14 +5,19 @@ Almost any use of one raises ReferenceError, even `isinstance`.
 """
 
 import weakref
+from contextlib import suppress
 from typing import Any
 
 
 def is_dead_proxy(value: Any) -> bool:
-    if not issubclass(type(value), weakref.ProxyTypes):
+    kind: Any = type(value)
+    if not issubclass(kind, weakref.ProxyTypes):
         return False
-    try:
-        _ = value.__class__
-    except ReferenceError:
-        return True
+    # A proxy first checks that its object exists. Python then rejects a name that is no string, so the object's own
+    # `__getattribute__` never runs. It might load a lazy object, or raise.
+    with suppress(TypeError):
+        try:
+            kind.__getattribute__(value, None)
+        except ReferenceError:
+            return True
     return False
