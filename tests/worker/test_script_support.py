@@ -59,6 +59,20 @@ def test_a_seed_or_the_api_gives_the_numbers_of_that_seed(draws, options):
     assert draws(rank=1, **options) == expected
 
 
+@pytest.mark.parametrize("source", ["from zrun.worker import Session", DYNAMIC])
+def test_a_shell_line_that_imports_zrun_is_seeded_like_an_unedited_script(draws, source):
+    first = draws(source, is_shell_line=True)
+    assert first == draws(source, is_shell_line=True, attempt=2)
+    assert set(first).isdisjoint(draws(source, job="b", is_shell_line=True))
+    assert draws(source, is_shell_line=True, seed_explicit=True) == draws(source)
+    assert first == draws()
+
+
+def test_the_ranks_of_a_shell_line_that_imports_zrun_build_the_same_model(draws):
+    first, second = (draws("from zrun.worker import Session", rank=rank, is_shell_line=True) for rank in (0, 1))
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
+
+
 def test_the_scripts_own_seed_wins_over_a_late_import(draws):
     own = "import random, numpy, torch; random.seed(5); numpy.random.seed(5); torch.manual_seed(5)\n"
     assert draws(own + DYNAMIC) == draws(own, job="b")

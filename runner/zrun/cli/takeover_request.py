@@ -9,7 +9,7 @@ import json
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.commands.running.torchrun_form import Request
@@ -50,7 +50,7 @@ def read_launch(launch: Launch, context: CommandContext) -> Request:
     options |= {name: context.options[name] for name in (TYPED, NOTIFYING_JOB) if name in context.options}
     secrets_override = f"secrets={json.dumps(context.fields['secrets'])}"
     request = torchrun_form.read_command(options, [secrets_override], program, translation)
-    return replace(request, spec=_inherit(request.spec, context.fields, launch))
+    return replace(request, spec=_inherit(request.spec, context, launch))
 
 
 def _begin_translation(launch: Launch, variables: dict[str, str]) -> Translation:
@@ -95,17 +95,28 @@ def _launchers_options(options: dict[str, str], context: CommandContext) -> dict
     return kept | {name: str(value) for name, value in place.items()}
 
 
-def _inherit(spec: JobSpec, fields: dict[str, Any], launch: Launch) -> JobSpec:
+def _inherit(spec: JobSpec, context: CommandContext, launch: Launch) -> JobSpec:
     """Apply the settings in which the command's job differs from the defaults."""
     defaults = spec_to_dict(JobSpec(spec.name, spec.run))
     merged = spec_to_dict(spec)
-    for name, value in fields.items():
+    for name, value in context.fields.items():
         if isinstance(value, dict):  # a section, such as `checkpoint`, is merged field by field
             merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name].get(key)}
-        elif value != defaults[name]:
+        elif value != defaults.get(name):
             merged[name] = value
 
     # The spec's `torchrun` section records how the job was launched.
     merged["torchrun"] |= {"taken_over": True, "no_defaults": launch.no_defaults, "is_stage": launch.is_stage}
     merged["torchrun"]["is_task"] = launch.is_task
+    merged["torchrun"]["is_shell_line"] = _is_shell_line(launch, context)
     return spec_from_dict(merged)
+
+
+def _is_shell_line(launch: Launch, context: CommandContext) -> bool:
+    """Whether a shell script or a similar program makes this launch, or the one that this launch continues."""
+    if launch.is_stage or context.is_stage:
+        return True
+    # srun's tasks keep the seeding of the command with which they began. A typed launcher is no job itself.
+    if launch.is_task or not context.job:
+        return False
+    return context.words[0] != "-m" and not context.words[0].endswith(".py")

@@ -58,7 +58,7 @@ def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str
     job_variables, _ = env.without_launcher_variables(spec.env, asked=True)
     variables = shell_variables | job_variables
     settings = RankSettings(seed=spec.seed, rng=spec.rng, resume="never", save_initial=False, quarantined=left_out)
-    settings = replace(settings, disable_hooks=spec.disable_hooks)
+    settings = replace(settings, disable_hooks=spec.disable_hooks, is_shell_line=spec.is_shell_line)
     return variables | {
         "PYTHONPATH": ":".join(path for path in (variables.get("PYTHONPATH", ""), str(RANK_PATH)) if path),
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),

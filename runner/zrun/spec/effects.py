@@ -27,6 +27,9 @@ def limited_entries(spec: JobSpec) -> list[str]:
     # Turning snapshots off needs no warning, even for a script that could not have any.
     if spec.checkpoint.memory_every == "off":
         fields.remove("checkpoint.memory_every")
+    # Earlier releases wrote this value into the job.yaml of every run.
+    if spec.chosen_rng == "derived":
+        fields.remove("rng")
     entries = [_entry_for(path, spec) for path in fields]
     return [entry for entry in entries if EFFECTS.get(entry, ALWAYS) is not ALWAYS]
 

@@ -552,15 +552,17 @@ JOB: Final = Block(
             with_explicit_flag(number("a whole number, 0 or more"), 0),
             "The seed for Python, NumPy, torch and the order of the samples, which the ranks get as ZRUN_SEED. Python "
             "and NumPy get a different seed on each rank. Without this field, a script that uses zrun's API gets 0, "
-            "and any other script gets a seed for each job and rank. A Session then follows the script's own seed, "
-            "if it sets one.",
+            "unless a shell script starts it. Any other script gets a seed for each job and rank. A Session then "
+            "follows the script's own seed, if it sets one.",
             ("seed", "seed_explicit"),
         ),
         Field(
             "rng",
-            choice("derived", "stream"),
-            "With `derived`, zrun seeds the random generators from the seed, the rank and the step. With `stream`, "
-            "zrun saves and restores the script's own generators.",
+            with_explicit_flag(choice("derived", "stream"), "derived"),
+            "With `stream`, zrun saves and restores the script's own random generators. With `derived`, zrun seeds "
+            "them from the seed, the rank and the step. Without this field, a Session keeps the value of the state "
+            "that it loads. A new run gets `stream` for a Session with `data`, and otherwise `derived`.",
+            ("rng", "rng_explicit"),
         ),
         Field(
             "observe",

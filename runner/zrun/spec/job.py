@@ -268,6 +268,8 @@ class Torchrun(_Data, frozen=True):
     """What was taken over is no launcher, but a Python program that the command runs."""
     is_task: bool = False
     """Without zrun, srun would have started the script itself."""
+    is_shell_line: bool = False
+    """The job is one line of a shell script, and so gets a seed of its own. Runs from up to 0.8.0 lack this."""
 
 
 class JobSpec(_Data, frozen=True):
@@ -290,6 +292,7 @@ class JobSpec(_Data, frozen=True):
     launcher: Launcher = "auto"
     seed: int = 0
     rng: Literal["derived", "stream"] = "derived"
+    """`derived` is also stored for a job that does not set the field. See `chosen_rng`."""
 
     # The blocks of job.yaml. `plan` and `slurm` follow below.
     standby: Standby = Standby()
@@ -311,6 +314,7 @@ class JobSpec(_Data, frozen=True):
     """From `--allow-changed KEY`."""
     seed_explicit: bool = False
     """The job sets `seed`, so scripts that do not use zrun's API are seeded too."""
+    rng_explicit: bool = False
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = "off"
     observe: bool = False
     """zrun only reports faults. `apply_observe` has already switched off the fields that would make it act."""
@@ -328,6 +332,11 @@ class JobSpec(_Data, frozen=True):
     def secret_names(self) -> list[str]:
         """Names of the secrets sent at submission: the workers' secrets, and webhook URLs, which workers never see."""
         return list(dict.fromkeys([*self.secrets, *(webhook.url_secret for webhook in self.notify)]))
+
+    @property
+    def chosen_rng(self) -> str | None:
+        """The `rng` that the job sets, or None if it leaves the choice to the script and its saved state."""
+        return self.rng if self.rng_explicit or self.rng == "stream" else None
 
     @property
     def worker_arguments(self) -> list[str]:
@@ -353,6 +362,10 @@ class JobSpec(_Data, frozen=True):
     def is_stage(self) -> bool:
         """Whether the job is a Python program that a command runs without a launcher."""
         return self.torchrun is not None and self.torchrun.is_stage
+
+    @property
+    def is_shell_line(self) -> bool:
+        return self.torchrun is not None and self.torchrun.is_shell_line
 
     @property
     def is_typed_command(self) -> bool:
@@ -386,13 +399,18 @@ def apply_observe(spec: JobSpec) -> JobSpec:
 def spec_from_dict(value: dict[str, Any]) -> JobSpec:
     """Load a serialized spec. Raises msgspec.ValidationError if it does not match this version's schema."""
     spec = apply_observe(msgspec.convert(value, JobSpec))
+    if spec.rng == "stream":
+        spec = msgspec.structs.replace(spec, rng_explicit=True)
     if "seed" in value and "seed_explicit" not in value:  # stored by 0.1.0, which seeded every job
         return msgspec.structs.replace(spec, seed_explicit=True)
     return spec
 
 
 def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
-    """Return `spec` for resuming the run `stored`. A seeded run stays seeded, or its random splits would change."""
+    """Return `spec` for resuming the run `stored`. A run keeps its seed, or its random splits would change."""
+    if spec.torchrun is not None and (stored_launch := stored.get("torchrun")):
+        torchrun = msgspec.structs.replace(spec.torchrun, is_shell_line=stored_launch.get("is_shell_line", False))
+        spec = msgspec.structs.replace(spec, torchrun=torchrun)
     # 0.1.0 stored no `seed_explicit`, and seeded every job.
     return msgspec.structs.replace(spec, seed_explicit=True) if stored.get("seed_explicit", "seed" in stored) else spec
 
@@ -406,6 +424,10 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
         del fields["restart"]["outage_wait_s"]
     if spec.torchrun is not None and not spec.is_task:
         del fields["torchrun"]["is_task"]
+    if spec.torchrun is not None and not spec.is_shell_line:
+        del fields["torchrun"]["is_shell_line"]
+    if spec.chosen_rng != "derived":  # `stream` is never a default, so it needs no flag
+        del fields["rng_explicit"]
     if spec.slurm.time_s is None:
         del fields["slurm"]["time_s"]
     if not spec.slurm.options:

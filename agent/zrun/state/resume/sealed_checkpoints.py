@@ -73,7 +73,7 @@ class SealedCheckpoints(Saver):
         self.consensus = Consensus(self.rank, self.world_size, lasting=True)
 
         self.seed = 0
-        self.uses_derived_seeds = self.context.settings.rng == "derived"
+        self.uses_derived_seeds = self.context.settings.rng != "stream"
         """Whether zrun seeds each epoch and step."""
         script_kinds_of(self.context).add(Script.SEALED)
         self._seeder = get_seeder()

@@ -145,7 +145,7 @@ class Loop:
         self._rng.seed = self._seed.value
 
         # The fingerprint has the settings that a resume compares with those of the saved state.
-        fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng}
+        fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng or "derived"}
         fingerprint |= self._attach_data(epoch_loop=epochs is not None)
 
         planned_steps = total

@@ -7,6 +7,9 @@ There are two modes:
 - Otherwise the seed comes from the job's id and the rank. As under torchrun, ranks and jobs then draw different
   numbers. But the attempts of one job draw the same, so a random data split survives a restart.
 
+A line of a shell script gets the seed from its job's id even if it imports zrun, since it may only borrow a function
+from the training script. The ranks of such a line still share torch's seed.
+
 A task of srun that has joined in place was seeded as rank 0 of its own job. So its later attempts are too, and the
 configured seed gives it numbers of its own only from its first process group on.
 """
@@ -53,12 +56,13 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
     own_job = _read_own_job(rank)
     job = own_job or env.get(env.JOB)
     number = 0 if own_job else rank.rank
+    api_seed = _seed_from_job_id(job) if rank.settings.is_shell_line and not job_sets_seed else configured_seed
     if job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
-        seeder = _Seeder(rank, number, configured_seed)
+        seeder = _Seeder(rank, number, api_seed)
     else:
         seeder = _Seeder(rank, number, _seed_from_job_id(job) + number)
         # `imports_zrun` only scans source files, so code that is loaded dynamically may still use the API.
-        _on_api_use[:] = [partial(seeder.switch, configured_seed)]
+        _on_api_use[:] = [partial(seeder.switch, api_seed)]
 
     _on_first_group[:] = [seeder.follow_rank]
     rank.join_listeners += [pass_first_group, partial(_write_own_job, rank, job)]

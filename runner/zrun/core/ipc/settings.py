@@ -10,8 +10,11 @@ class RankSettings:
     """Written by the agent, read by bootstrap and Session. Durations in seconds."""
 
     seed: int = 0
-    rng: str = "derived"
-    """derived: every step is seeded from (seed, rank, step); stream: the script's own streams are saved."""
+    rng: str | None = None
+    """derived: every step is seeded from (seed, rank, step); stream: the script's own streams are saved.
+
+    None if the job does not set it.
+    """
     save_every_steps: int | None = 500
     save_every_s: float | None = None
     save_initial: bool = True
@@ -73,9 +76,14 @@ class RankSettings:
     capture_loop: bool = False
     secrets: list[str] = field(default_factory=list)
     """The names of the variables whose values must not be stored."""
+    is_shell_line: bool = False
+    """The job is one line of a shell script, so its seed comes from its id even if the script imports zrun."""
 
     def to_json(self) -> str:
-        return json.dumps(asdict(self))
+        fields = asdict(self)
+        if self.rng is None:
+            del fields["rng"]  # a rank of an older library then uses its own default
+        return json.dumps(fields)
 
     @classmethod
     def from_json(cls, text: str) -> "RankSettings":
