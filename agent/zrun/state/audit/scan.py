@@ -19,6 +19,7 @@ from zrun.restart.models.module import ModuleIndex, index_module
 from zrun.restart.models.module_state import is_tracked
 from zrun.restart.models.nested_optimizers import with_nested
 from zrun.state.audit.exemptions import declared_transient
+from zrun.state.audit.foreign_modules import ForeignModules
 from zrun.state.audit.scan_rules import is_transparent, restored_names, state_attributes
 from zrun.state.audit.usage import REFLECTION
 from zrun.state.components.train_state import TrainState
@@ -95,6 +96,10 @@ class Scan(Walker):
         self._sampler = loader_parts.get("sampler")
         self._saved_ids = _ids_of(self.models, others)
         """The ids of the objects that a checkpoint saves. A further reference to one of them is not followed."""
+
+        self._foreign_modules = ForeignModules(train_state.models.values(), is_user_module)
+        self._unreadable_ids: set[int] = set()
+        """The ids of the tensors in the foreign modules that the walk has entered."""
 
         self._roots: dict[str, _Root] = {}
         self._ownership = Ownership("")
@@ -216,8 +221,11 @@ class Scan(Walker):
         members = {name: attributes[name] for name in names}
         # Each submodule is a root. Any other module, such as a teacher in a plain list, has weights that nobody saves.
         if isinstance(owner, nn.Module) and not is_root:
-            tensors = vars(owner)["_parameters"] | vars(owner)["_buffers"]
-            members["parameters()"] = tensors | dict(owner.named_children())
+            unreadable = self._foreign_modules.unreadable_tensors(owner)
+            self._unreadable_ids.update(map(id, unreadable))
+            if not (unreadable and self._foreign_modules.is_skipped(owner)):
+                tensors = vars(owner)["_parameters"] | vars(owner)["_buffers"]
+                members["parameters()"] = tensors | dict(owner.named_children())
         return members
 
     def budget_inside(self, node: Found) -> int:
@@ -247,7 +255,7 @@ class Scan(Walker):
             return None  # a view of a gathered parameter that has been freed
         if tensor.grad_fn is not None or (not self._ownership.in_loader and _storage(tensor) in self._saved_storages):
             return None  # computed anew by each step, or a view of a tensor that is saved
-        if is_dense(tensor) and tensor.is_cpu:
+        if is_dense(tensor) and tensor.is_cpu and id(tensor) not in self._unreadable_ids:
             # The digest covers only some elements of a large tensor. The version counter shows a change of the others.
             return tensor.shape, sampled_digest(tensor), version_of(tensor) if tensor.numel() > self.budget else 0
         return _identity(tensor)

@@ -4,7 +4,7 @@ A module counts by its parameters, or if it has none by its buffers. Other tenso
 weights, which tells an average from batches, activations and meters. carried.py decides on any other single tensor.
 
 A write through `.data` leaves a tensor's version unchanged, so each scan takes a checksum of some values. That of a
-device arrives later.
+device arrives later. Of a tensor that foreign_modules.py forbids to read, only the version is taken.
 """
 
 import weakref
@@ -22,7 +22,7 @@ from zrun.state.audit.variables.assignments import FROM_OLD_VALUE
 from zrun.state.audit.variables.carried import is_carried_state
 from zrun.state.audit.variables.walk import VariableWalk, key_of, tensors_in
 from zrun.state.data.walker import FUNCTIONS, Found
-from zrun.watch.objects.digests import is_dense, sample_of
+from zrun.watch.objects.digests import is_dense, sample_of, version_of
 from zrun.watch.objects.shards import address
 from zrun.watch.rank.reports import Reports, is_readable
 
@@ -65,9 +65,7 @@ class UnsavedTensors:
             layout: list[object] = [(part.shape, part.dtype, part.device) for part in parts]
             watched = _Watched(None if owner is None else weakref.ref(owner.value), weakref.ref(tensors[0]), layout)
             self._watched[key] = watched
-            # The sum of the bits notices the smallest change, and is equal to itself for a NaN.
-            samples = [sample_of(part).view(_INTEGERS_BY_SIZE[part.element_size()]).sum() for part in parts]
-            if is_readable(checksum := torch.stack(samples).sum()):
+            if is_readable(checksum := weights.checksum(parts)):
                 is_same = key in previous and _is_same_state(walk, entry, previous[key], watched)
                 path, hint = _describe(entry)
                 self.reports.submit(
@@ -106,6 +104,13 @@ class _Weights:
         gradients = [weight.grad for weight in self._parameters if weight.is_leaf and weight.grad is not None]
         return set(map(_memory_of, [*self._walk.saved_tensors, *self._walk.other_optimizers_state(), *gradients]))
 
+    @cached_property
+    def _unreadable(self) -> set[int]:
+        """The memory that must not be read, whichever variable leads to it."""
+        modules = [entry.value for entry in self._walk.holders if _is_module(entry)]
+        foreign = self._walk.foreign_modules
+        return {_memory_of(tensor) for module in modules for tensor in foreign.unreadable_tensors(module)}
+
     def take_unsaved(self, entry: Found) -> list[torch.Tensor]:
         """Return a holder's tensors that may be unsaved state. Each tensor is returned only once."""
         holder = entry.value
@@ -115,6 +120,8 @@ class _Weights:
             tensors = [tensor for tensor in tensors_in(holder) if _may_be_copy(tensor)]
             if not tensors or not (self._mirrors_weights(tensors) or _is_carried_tensor(self._walk, entry)):
                 return []
+        if self._unreadable and (not isinstance(holder, nn.Module) or self._walk.foreign_modules.is_skipped(holder)):
+            tensors = [tensor for tensor in tensors if _memory_of(tensor) not in self._unreadable]
         unsaved = [
             tensor for tensor in tensors if not is_lazy(tensor) and _memory_of(tensor) not in self._accounted_for
         ]
@@ -140,6 +147,16 @@ class _Weights:
         chosen = {id(tensor): tensor for tensor in [*by_shape.values()][-_SAMPLED_TENSORS:] + spread}
         parts = list(filter(_can_sample, map(local_part, chosen.values())))
         return [part for part in parts if part.device == parts[0].device]
+
+    def checksum(self, parts: list[torch.Tensor]) -> torch.Tensor:
+        """Return a scalar that changes when the `parts` do. It may be on their device."""
+        readable = [part for part in parts if _memory_of(part) not in self._unreadable]
+        versions = sum(version_of(part) for part in parts if _memory_of(part) in self._unreadable)
+        if not readable:
+            return torch.tensor(versions, device="cpu")
+        # The sum of the bits notices the smallest change, and is equal to itself for a NaN.
+        samples = [sample_of(part).view(_INTEGERS_BY_SIZE[part.element_size()]).sum() for part in readable]
+        return torch.stack(samples).sum() + versions
 
 
 def _is_module(entry: Found) -> bool:

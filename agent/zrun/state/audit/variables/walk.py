@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from zrun.restart.models.nested_optimizers import with_nested
 from zrun.state.audit.exemptions import Exemptions, declared_transient
+from zrun.state.audit.foreign_modules import ForeignModules
 from zrun.state.audit.usage import functions_of, module_of
 from zrun.state.audit.variables.assignments import FROM_OLD_VALUE, Assignment, source_of
 from zrun.state.audit.variables.scopes import LoopScope
@@ -87,6 +88,7 @@ class VariableWalk(_ScriptWalker):
         self.scopes = scopes
         self.train_state = train_state
         self.run_state = run_state
+        self.foreign_modules = ForeignModules(train_state.models.values(), is_own)
         self.holders: list[Found] = []
         """Modules, tensors, and containers of tensors."""
         self.numbers: list[Found] = []
