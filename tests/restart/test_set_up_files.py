@@ -1,4 +1,4 @@
-"""A restarted rank does not read ahead of rank 0 in the files of an earlier set-up."""
+"""A restarted rank waits only for a file that a rank has read too early before."""
 
 import os
 import time
@@ -11,72 +11,282 @@ from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.formats import set_ups
-from zrun.restart import set_up_files
+from zrun.restart.set_up_files import hooks, stale_reads, waiting
 from zrun.watch.rank.context import RankContext
 
 
-class Restart:
-    """Attempt 2 of two ranks. Attempt 1 has published `file` in its set-up."""
+class RestartedError(BaseException):
+    """Stands for the exit of a rank."""
+
+
+class Run:
+    """A run of two nodes with two ranks each, in virtual time. Attempt 1 has published `file`, and formed its group."""
 
     def __init__(self, folder, monkeypatch):
-        run = RunFolder(folder / "run")
-        run.root.mkdir()
-        monkeypatch.setenv(env.RUN_DIR, str(run.root))
+        self.folder = RunFolder(folder / "run")
+        self.folder.root.mkdir()
         self.monkeypatch = monkeypatch
+        self.now = 1005.0
+        self.events = []
+        """Each pause of a rank runs the first of these."""
+        self.attempt = 1
         self.file = folder / "port"
-        self.file.write_text("old")
-        os.utime(self.file, (1005, 1005))
-        set_ups.record_end(run, 1, 1000, 1010)
-        self.ranks = [set_up_files.SetUpFiles(RankContext(number, 2, 2, RankSettings())) for number in (0, 1)]
+        self.write("old")
+        set_ups.record_end(self.folder, 1, 1000, 1010)
 
-    def read(self, rank):
-        self.ranks[rank].before_open("open", (str(self.file), "r", os.O_RDONLY))
-        return self.file.read_text()
+        monkeypatch.setenv(env.RUN_DIR, str(self.folder.root))
+        clock = SimpleNamespace(sleep=self.sleep, monotonic=lambda: self.now, time=time.time)
+        for module in (hooks, stale_reads, waiting):
+            monkeypatch.setattr(module, "time", clock)
+        monkeypatch.setattr(hooks.OldFiles, "_keep_checking", lambda _: None)
+        monkeypatch.setattr(stale_reads, "os", SimpleNamespace(_exit=self.exit))
+
+    def sleep(self, seconds):
+        self.now += seconds
+        if self.events:
+            self.events.pop(0)()
+
+    def exit(self, _status):
+        raise RestartedError
+
+    def restart(self):
+        self.attempt += 1
+        self.now += 100
+        set_ups.record_beginning(self.folder, self.attempt)
+        os.utime(self.folder.root / f"set-ups/began_{self.attempt}", (self.now, self.now))
+        self.ranks = []
+        for number in range(4):
+            self.monkeypatch.setenv("LOCAL_RANK", str(number % 2))
+            self.ranks.append(hooks.SetUp(RankContext(number, 4, self.attempt, RankSettings())).begin())
+
+    def write(self, text, by=None):
+        if by is not None:
+            self.ranks[by].on_event("open", (str(self.file), "w", os.O_WRONLY))
+        self.now += 0.001
+        self.file.write_text(text)
+        os.utime(self.file, (self.now, self.now))
+
+    def read(self, rank, *events):
+        """Return the text, and the seconds that the rank has waited for it."""
+        self.events = list(events)
+        began = self.now
+        self.ranks[rank].on_event("open", (str(self.file), "r", os.O_RDONLY))
+        return self.file.read_text(), round(self.now - began, 1)
+
+    def arrive(self, rank):
+        self.monkeypatch.setenv("LOCAL_RANK", str(rank % 2))
+        self.ranks[rank].before_group()
 
     def form_group(self, rank):
-        list(self.ranks[rank].around_group())
+        self.arrive(rank)
+        self.ranks[rank].after_group()
 
-    def read_during(self, *events):
-        """Have rank 1 read, with one event in each of its pauses. Return the text and the seconds that it has waited."""
-        pauses = []
+    def restarts(self, rank, within_s=60):
+        """Whether the rank's periodic checks end the attempt."""
+        try:
+            for _ in range(within_s):
+                self.ranks[rank]._reads.check()
+                self.now += 1
+        except RestartedError:
+            return True
+        return False
 
-        def pause(seconds):
-            if len(pauses) < len(events):
-                events[len(pauses)]()
-            pauses.append(seconds)
-
-        self.monkeypatch.setattr(set_up_files, "time", SimpleNamespace(sleep=pause, time=time.time))
-        return self.read(1), sum(pauses)
+    def read_too_early(self):
+        assert self.read(1)[1] == 0
+        self.write(f"of attempt {self.attempt}", by=0)
+        return self.restarts(1)
 
 
 @pytest.fixture
-def restart(tmp_path, monkeypatch):
-    return Restart(tmp_path, monkeypatch)
+def run(tmp_path, monkeypatch):
+    run = Run(tmp_path, monkeypatch)
+    run.restart()
+    return run
 
 
-def test_a_rank_waits_for_the_whole_new_value(restart):
-    file = restart.file
-    writes = [partial(file.write_text, text) for text in ("", "", "ne", "new")]
-    assert restart.read_during(file.unlink, *writes) == ("new", 1.5)
+@pytest.fixture
+def proved(run):
+    """The attempt after a stale read."""
+    assert run.read_too_early()
+    run.restart()
+    return run
 
 
-def test_a_file_that_rank_0_reads_too_is_meant_to_last(restart):
-    assert restart.read_during(lambda: restart.read(0)) == ("old", 0.25)
+# The proof
 
 
-def test_the_wait_ends_with_the_set_up_of_rank_0(restart):
-    assert restart.read_during(lambda: restart.form_group(0)) == ("old", 0.25)
+def test_a_cache_is_read_at_once_in_every_attempt(run, capsys):
+    for _ in range(2):
+        assert run.read(1) == ("old", 0)
+        run.form_group(0)
+        run.form_group(1)
+        assert not run.restarts(1)
+        run.restart()
+    assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize("modified", [900, 1100])
-def test_inputs_and_checkpoints_are_read_at_once(restart, modified):
-    os.utime(restart.file, (modified, modified))
-    assert restart.read_during() == ("old", 0)
+def test_a_rank_that_has_its_group_before_rank_0_still_finds_the_change(run):
+    run.read(1)
+    run.form_group(1)
+    assert not run.restarts(1)
+    run.write("new", by=0)
+    began = run.now
+    run.form_group(0)
+    assert run.now - began > 2 * stale_reads.POLL_S, "rank 0 would begin to train"
+    assert run.restarts(1, within_s=1)
 
 
-@pytest.mark.parametrize(("later", "is_named"), [("old", False), ("new", True)])
-def test_the_wait_is_limited_and_a_later_change_is_named(restart, capsys, later, is_named):
-    assert restart.read_during() == ("old", 50)
-    restart.file.write_text(later)
-    restart.form_group(1)
-    assert (f"has read {restart.file} as an earlier start had left it" in capsys.readouterr().err) == is_named
+def test_a_change_after_the_group_of_rank_0_proves_nothing(run):
+    run.read(1)
+    began = run.now
+    run.form_group(0)
+    assert run.now == began
+    run.read(2)
+    run.write("new", by=0)
+    for rank in (1, 2):
+        run.form_group(rank)
+        assert not run.restarts(rank)
+
+
+def test_equal_content_is_no_change_even_while_it_is_being_written(run):
+    run.read(1)
+    for text in ("", "ol", "old"):
+        run.write(text, by=0)
+        assert not run.restarts(1)
+    run.form_group(0)
+    run.form_group(1)
+    assert not run.restarts(1)
+
+
+def test_a_script_may_poll_for_the_new_value(run):
+    run.read(1)
+    run.write("new", by=0)
+    run.arrive(0)
+    assert not run.restarts(1, within_s=3)
+    assert run.read(1) == ("new", 0)
+    run.form_group(1)
+    assert not run.restarts(1)
+
+
+@pytest.mark.parametrize("event", ["open", "os.rename"])
+def test_a_rank_knows_of_its_own_change(run, event):
+    run.read(1)
+    name = str(run.file)
+    run.ranks[1].on_event(event, (name, "w", os.O_WRONLY) if event == "open" else ("draft", name, -1, -1))
+    run.write("new")
+    assert not run.restarts(1)
+
+
+def test_rank_0_may_have_a_child_process_rewrite_what_it_has_read(run):
+    run.read(0)
+    run.write("new")
+    assert not run.restarts(0)
+    run.form_group(0)
+    assert not run.restarts(0)
+
+
+def test_rank_0_can_read_too_early_as_well(run):
+    run.read(0)
+    run.arrive(0)
+    run.write("new", by=3)
+    assert run.restarts(0)
+    run.restart()
+    assert run.read(0, partial(run.write, "newer")) == ("newer", 0.5)
+
+
+@pytest.mark.parametrize("modified", [900, 2000])
+def test_inputs_and_files_of_this_attempt_may_change(run, modified):
+    os.utime(run.file, (modified, modified))
+    assert not run.read_too_early()
+
+
+def test_a_job_that_forms_no_group_is_left_alone(run):
+    next(run.folder.root.glob("set-ups/ended_*")).unlink()
+    run.write("progress")
+    run.restart()
+    assert not run.read_too_early()
+
+
+def test_an_attempt_that_has_died_before_its_group_has_left_its_file_too(run):
+    run.write("of a killed attempt")
+    run.restart()
+    assert run.read_too_early()
+
+
+def test_a_node_that_cannot_see_the_records_of_rank_0_judges_nothing(run):
+    (run.folder.root / "set-ups/attempt-2/started").unlink()
+    assert not run.read_too_early()
+
+
+def test_a_rank_that_fails_at_an_old_port_lets_rank_0_prove_it(run):
+    run.read(1)
+    run.events = [lambda: None, partial(run.write, "new"), partial(run.arrive, 0)]
+    with pytest.raises(RestartedError):
+        run.ranks[1].__exit__(None, ConnectionRefusedError(), None)
+
+
+def test_any_other_error_stands_once_rank_0_has_arrived(run):
+    run.read(1)
+    run.events = [partial(run.arrive, 0)]
+    began = run.now
+    run.ranks[1].__exit__(None, ValueError(), None)
+    assert run.now - began == stale_reads.POLL_S
+
+
+def test_ever_new_files_do_not_restart_the_job_for_ever(run, capsys):
+    outcomes = []
+    for number in range(4):
+        run.file = run.file.with_name(f"port-{number}")
+        run.write("old")
+        run.restart()
+        outcomes.append(run.read_too_early())
+    assert outcomes == [True, True, True, False]
+    assert "the ranks may disagree" in capsys.readouterr().err
+
+
+# The wait
+
+
+def test_a_rank_waits_for_the_whole_new_value_in_every_later_attempt(proved, capsys):
+    for attempt in (3, 4):
+        writes = [partial(proved.write, text) for text in ("", "", "ne", "new")]
+        assert proved.read(3, proved.file.unlink, *writes) == ("new", 1.5)
+        assert f"attempt {attempt} waits up to 120 s for {proved.file}" in capsys.readouterr().err
+        proved.restart()
+
+
+def test_other_files_are_still_read_at_once(run):
+    cache = run.file.with_name("cache")
+    cache.write_text("rows")
+    os.utime(cache, (1005, 1005))
+    assert run.read_too_early()
+    run.restart()
+    run.file = cache
+    assert run.read(1) == ("rows", 0)
+
+
+def test_the_writer_and_a_late_reader_do_not_wait(proved):
+    assert proved.read(0) == ("of attempt 2", 0)
+    proved.write("new", by=0)
+    assert proved.read(1) == ("new", 0)
+
+
+def test_equal_content_ends_the_wait(proved):
+    assert proved.read(1, partial(proved.write, "of attempt 2")) == ("of attempt 2", 0.5)
+
+
+def test_the_wait_ends_with_the_set_up_of_rank_0_and_of_the_nodes_first_rank(proved):
+    assert proved.read(3, partial(proved.arrive, 0), partial(proved.arrive, 2)) == ("of attempt 2", 0.5)
+    assert proved.read(1) == ("of attempt 2", 0)
+
+
+def test_the_limit_is_fixed_and_a_file_restarts_the_job_only_once(proved, capsys):
+    for _ in range(2):
+        assert proved.read(1)[1] == 120
+        assert proved.read(1)[1] == 0
+        proved.write(f"late in attempt {proved.attempt}", by=0)
+        assert not proved.restarts(1)
+        said = capsys.readouterr().err
+        assert "has waited in vain" in said
+        assert f"has read {proved.file} as an earlier start had left it" in said
+        proved.restart()

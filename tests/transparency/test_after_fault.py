@@ -4,6 +4,7 @@ Both must finish. zrun's model must have seen about as many different samples, a
 do worse only by an exception that the manual lists, and zrun must then report a risk.
 """
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -114,3 +115,56 @@ def test_a_job_ends_no_worse_than_under_torchrun(sides, tmp_path, case):
 
 def test_the_manual_lists_each_exception():
     assert [case.name for case in CASES if case.exception not in MANUAL.read_text()] == []
+
+
+@dataclass(frozen=True)
+class SetUpCase:
+    kind: str
+    """For scripts/set_up.py."""
+    faults: str = "kill"
+    classes: tuple = ("crash",)
+    """Those of the incidents behind zrun."""
+    waits: int = 0
+    """In how many attempts a rank must wait for the file."""
+
+
+SET_UP_CASES = [
+    SetUpCase("dataset"),
+    SetUpCase("equal"),
+    SetUpCase("polled"),
+    SetUpCase("after-group"),
+    SetUpCase("port", classes=("crash", "refusal"), waits=1),
+    SetUpCase("server", classes=("crash", "refusal"), waits=1),
+    SetUpCase("folder", "kill,preemption", classes=("crash", "refusal"), waits=2),
+]
+
+
+def load_weights(side):
+    (folder,) = side.folder.glob("out*")
+    return [torch.load(folder / f"weights-{rank}.pt")["weight"].tolist() for rank in (0, 1)]
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("case", SET_UP_CASES, ids=lambda case: case.kind)
+def test_a_restarted_set_up_waits_only_for_a_file_that_has_changed(sides, case):
+    """A restart under torchrun would read the old value, so the bare job is undisturbed."""
+    bare, zrun = sides
+    launcher = "torchrun --standalone --local-addr 127.0.0.1 --max-restarts 1 --nproc-per-node 2"
+    for side, faults in [(bare, ""), (zrun, case.faults)]:
+        (side.root / "rows.jsonl").write_text('{"x": 1}\n')
+        variables = f"OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 FAULTS={faults}"
+        for _ in range(1 + faults.count("preemption")):
+            side.start(f"echo $$ > ../launcher; {variables} exec [zrun] {launcher} set_up.py {case.kind}")
+            status = side.finish()
+        assert status == 0, side.stream("stderr").decode()
+
+    console = zrun.stream("stderr").decode()
+    print(console)
+    assert load_weights(zrun) == load_weights(bare)
+    (verdict,) = zrun.verdicts()
+    assert tuple(one["class"] for one in verdict["incidents"] if one["class"] != "preemption") == case.classes
+    assert len(set(re.findall(r"attempt (\d+) waits up to 120 s for \S+/published", console))) == case.waits
+    assert all("waits up to" in warning for warning in re.findall(r"zrun: warning: .*", console))

@@ -11,10 +11,10 @@ destroying them, hands the newest complete one to the next attempt, and checks t
     models/          finds the parameters, buffers and optimizers to compare
     trackers/        continues the runs of W&B, MLflow and TensorBoard
     loader_signals/  keeps a scheduler's SIGTERM from a loader's workers, so that the ranks reach their save
+    set_up_files/    keeps a restarted rank from using what rank 0 has published for an earlier attempt
     drill/           a rank's part in `zrun drill`
     bad_samples.py   reads another sample in the place of one that keeps raising; substitutes.py chooses it
     losses.py        applies `data.on_bad_loss`
-    set_up_files.py  keeps a restarted rank from reading what rank 0 has published for an earlier attempt
     sources.py       notices edits of the script between two attempts, with source_record.py
 
 It builds on zrun.watch. Without it, a restart runs the script from its first line, with its own arguments.

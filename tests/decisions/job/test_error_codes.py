@@ -114,6 +114,12 @@ def test_a_retried_set_up_is_free_and_does_not_count_as_a_refusal_of_the_loop():
     assert after(*[retried] * 8).state == "FAILED"
 
 
+def test_a_stale_read_is_free():
+    job = after(refusal(ErrorCode.STALE_READ))
+    assert (job.attempt, job.restarts, job.spent.restarts) == (2, 0, 0)
+    assert job.attempts[1].cause == "incident 1: refusal"
+
+
 def test_the_code_decides_and_the_wording_does_not():
     assert after(reported(CheckpointError("cannot read /data/another run"))).attempt == 2
     job = after(reported(CheckpointError("?", code=ErrorCode.CHECKPOINT_MISMATCH, changed_keys=["seed"])))

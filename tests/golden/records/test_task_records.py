@@ -18,6 +18,8 @@ FILES = {
     "tasks/own-job-1": "train-0fc64f",
     "set-ups/ended_2_1700000000_1700000042": "",
     "set-ups/kept_3_76903c8a339e832a": "",
+    "set-ups/began_4": "",
+    "set-ups/changed_4_1_f27a8f7f34f0ff55_1700000100000000000": "",
 }
 
 
@@ -49,6 +51,6 @@ def test_an_earlier_set_up_is_known(run):
     assert set_ups.read(run) == [(2, 1700000000, 1700000042)]
 
 
-def test_a_file_that_rank_0_has_kept_is_final(run):
-    assert set_ups.is_final(run, 3, "/project/port")
-    assert not set_ups.is_final(run, 3, "/project/other")
+def test_a_file_that_was_read_too_early_is_known(run):
+    assert list(set_ups.read_beginnings(run)) == [4]
+    assert set_ups.read_changes(run) == [(4, 1, set_ups.digest("/project/port"), 1700000100000000000)]

@@ -15,6 +15,7 @@ class ErrorCode(StrEnum):
     CLASS_REFUSED = "checkpoint-class-refused"
     LOOP_REFUSED = "loop-resume-refused"
     SET_UP_RETRIED = "set-up-retried"
+    STALE_READ = "stale-read"
     COMMAND_FAILED = "command-failed"
     LAUNCHER_PER_RANK = "launcher-per-rank"
     DISK_FULL = "disk-full"

@@ -216,9 +216,12 @@ _PYTHON: Final = (
     Feature(
         "set-up-files",
         modules=("os",),
-        installer="restart.set_up_files:install",
+        installer="restart.set_up_files.hooks:install",
         without="a restarted rank may read a port or a name that rank 0 has published in an earlier attempt",
-        hooks=(Hook("open", "After a restart, delays the read of a file that rank 0 may rewrite", Kind.AUDIT),),
+        hooks=(
+            Hook("open", "After a restart, notes the read of an old file; delays one that was too early", Kind.AUDIT),
+            Hook("os.rename", "Notices that the reader replaces the file itself", Kind.AUDIT),
+        ),
         needs=("set-up-end",),
         layer=Layer.RESTART,
     ),
@@ -635,9 +638,9 @@ _TORCH: Final = (
     Feature(
         "set-up-end",
         modules=("torch.distributed.distributed_c10d",),
-        installer="restart.set_up_files:install_end",
-        without="zrun cannot tell which files an earlier set-up has written, so `set-up-files` is off",
-        hooks=(Hook("init_process_group", "Records when rank 0 reaches its first group"),),
+        installer="restart.set_up_files.hooks:install_end",
+        without="zrun cannot tell when a set-up is over, so `set-up-files` is off",
+        hooks=(Hook("init_process_group", "Records when rank 0 reaches its first group, and when it has it"),),
         layer=Layer.RESTART,
     ),
     Feature(

@@ -15,6 +15,7 @@ from zrun.decisions.root_cause.verdict import Verdict
 _REASONS: Final[dict[str | None, str]] = {
     ErrorCode.LOOP_REFUSED: "because the resume would not have been exact",
     ErrorCode.SET_UP_RETRIED: "to find out whether the script's set-up refuses the job's earlier output",
+    ErrorCode.STALE_READ: "because a file that its set-up had read has changed",
 }
 
 

@@ -6,7 +6,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
 from zrun.decisions.job.state import Incident, Job
 
-_RETRIED: Final = (ErrorCode.OPTION_REFUSED, ErrorCode.SET_UP_RETRIED)
+_RETRIED: Final = (ErrorCode.OPTION_REFUSED, ErrorCode.SET_UP_RETRIED, ErrorCode.STALE_READ)
 
 
 def find_failure(incident: Incident, *codes: ErrorCode) -> Failure | None:
