@@ -17,3 +17,8 @@ def test_resume_with_a_scalar_parameter_and_a_batch_read_ahead(run_on_device):
         ],
         "host_ran_ahead": True,
     }
+
+
+def test_the_tensors_of_run_state_return_to_their_devices(run_on_device):
+    found = json.loads(run_on_device(SCRIPTS / "run_state_tensors.py").splitlines()[-1])
+    assert found == [{"host": [False, 2], "device": [True, 2.0]}] * 4

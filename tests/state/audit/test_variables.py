@@ -257,7 +257,7 @@ def test_a_lost_number_is_named_with_both_values(run, setup, step, name, initial
 def test_a_best_score_that_is_a_tensor_gets_advice_that_works(run):
     step = "score = torch.tensor(run.step / 8)\nif score > best: best = score"
     assert run.attempt(loop("best = 0", step)) == [unsaved("best")]
-    assert any("run.state as a float" in note.get("hint", "") for note in run.notes)
+    assert any("keep it in run.state," in note.get("hint", "") for note in run.notes)
 
 
 def test_a_number_that_the_script_restores_by_itself_gets_no_word(run):

@@ -25,7 +25,7 @@ from zrun.state.audit.unregistered import Unregistered
 from zrun.state.audit.variables.audit import VariableAudit
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.loader import Loader
-from zrun.state.tensors.values import encode
+from zrun.state.tensors import small_tensors
 from zrun.watch.guard import Guard
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
@@ -159,9 +159,9 @@ class Audit:
         """Do what a save does, short of copying. The results are dropped, because only the errors matter."""
         try:
             for shard in self._train_state.flatten()[0]:
-                # This raises for a tensor that a checkpoint cannot hold, and `encode` does so for any other value.
+                # This raises for a tensor that a checkpoint cannot hold, and `check` does so for any other value.
                 dtype_name(dense(shard.local).dtype, shard.name)
-            encode(dict(run_state), "run.state")
+            small_tensors.check(dict(run_state), "run.state")
         except CheckpointError as error:
             self._risks.append(FoundRisk(Risk.STATE_UNSAVABLE, f"checkpoints will fail: {error}", error.hint))
 

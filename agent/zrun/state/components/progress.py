@@ -12,7 +12,7 @@ SESSION_KEY: Final = "session/record"
 
 @dataclass(slots=True)
 class Progress:
-    """The position of a run. `run_state` holds the JSON-serializable values that Session restores."""
+    """The position of a run. `run_state` holds the script's own values, which Session restores."""
 
     step: int = 0
     """Steps completed."""

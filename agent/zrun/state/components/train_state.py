@@ -242,7 +242,7 @@ class TrainState:
         if self.on_capture is not None:
             self.on_capture(values, omission_reasons)
         # `placement` records on which devices the tensors are, so that a load can put them back there.
-        return shards, values | placement.record(shards, self._model_device())
+        return shards, values | placement.record(shards, self.model_device())
 
     def _flatten_others(self) -> tuple[list[Shard], dict[str, Any]]:
         """Return the stateful components, the modules' get_extra_state(), DDP's state and the generators."""
@@ -261,7 +261,7 @@ class TrainState:
             self._streams.save(shards, values)
         return shards, values
 
-    def _model_device(self) -> torch.device:
+    def model_device(self) -> torch.device:
         """The device of the first model's weights. An engine may keep them apart from the parameters."""
         for model in self._indexes.values():
             return model.partitions[0].tensor.device if model.partitions else model.device
@@ -287,7 +287,7 @@ class TrainState:
         """
         models = self._reindex()
         self._engines.apply_casts()
-        source.model_device = self._model_device()
+        source.model_device = self.model_device()
 
         for component, model in models.items():
             if component not in skip:

@@ -13,6 +13,7 @@ from zrun.state.components.progress import SESSION_KEY, Progress
 from zrun.state.components.replicas import Comparison, Replicas
 from zrun.state.components.train_state import TrainState
 from zrun.state.tensors.collector import collector_paused
+from zrun.state.tensors.small_tensors import encode_with_tensors
 from zrun.state.tensors.values import encode
 from zrun.watch.objects import devices
 from zrun.watch.objects.shards import Shard
@@ -56,7 +57,7 @@ def capture(
     problem = None
     try:
         shards, values = train_state.flatten()
-        values["progress"] = encode_progress(progress)
+        values["progress"] = encode_progress(progress, train_state.model_device())
         if progress.session:
             values[SESSION_KEY] = encode(progress.session, SESSION_KEY)
     except ResumeRiskError:
@@ -81,6 +82,8 @@ def capture(
     return CapturedState(shards, values, replace(progress, cursor=deepcopy(progress.cursor)), comparison, frozen)
 
 
-def encode_progress(progress: Progress) -> Any:
+def encode_progress(progress: Progress, model_device: torch.device) -> Any:
     """The part of `progress` that is stored per rank."""
-    return encode({"run_state": progress.run_state, "quarantined": progress.quarantined}, "progress")
+    run_state, records = encode_with_tensors(progress.run_state, "run.state", model_device)
+    encoded = {"run_state": run_state, "quarantined": encode(progress.quarantined, "progress/quarantined")}
+    return encoded | {"tensors": records} if records else encoded

@@ -13,6 +13,7 @@ from zrun.state.components.progress import SESSION_KEY, Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.tensors.rank_values import RANKS
 from zrun.state.tensors.reader import CheckpointReader, FrozenMissingError
+from zrun.state.tensors.small_tensors import decode_with_tensors
 from zrun.state.tensors.values import decode
 from zrun.watch.rank.consensus import Consensus
 
@@ -99,13 +100,13 @@ def finish_restore(source: CheckpointReader, train_state: TrainState, warn: Call
 
 def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:
     """Return the training progress stored in a checkpoint."""
-    saved = decode(source.values["progress"], source.read_whole_tensor)
+    saved = source.values["progress"]
     return Progress(
         step=manifest.step,
         cursor=manifest.cursor,
         batch=manifest.batch,
-        run_state=saved["run_state"],
-        quarantined=saved["quarantined"],
+        run_state=decode_with_tensors(saved["run_state"], saved.get("tensors", {})),
+        quarantined=decode(saved["quarantined"], source.read_whole_tensor),
         strategy=manifest.strategy,
         session=decode(source.values.get(SESSION_KEY, {}), source.read_whole_tensor),
     )

@@ -120,7 +120,7 @@ class Loop:
     def _preview(self) -> None:
         """Let the script read the saved `run.state` and `run.updates` before the restore."""
         self._previewed = self.saver.checkpoints.preview()
-        self.run_state.preload_values(self._previewed)
+        self.run_state.preload_values(self._previewed, self.train_state.model_device())
         self.updates.preload(self._previewed)
 
     def require_unused(self, method: str) -> None:
@@ -197,7 +197,7 @@ class Loop:
             self.step = restored.step
             # A script that gives the Session no data reads it by itself, so zrun cannot tell where it continues.
             context.data_position_unknown = self.feeder.source is None and restored.step > 0
-        self.run_state.restore(restored)
+        self.run_state.restore(restored, self.train_state.model_device())
         self.feeder.seek(restored)
         self.updates.start(self.train_state, restored, self._ranks)
         if restored is not None:
@@ -306,6 +306,8 @@ class Loop:
             return END_OF_DATA
         if share.batch_id != upcoming:  # the prediction can be wrong at the end of a stream's epoch
             context.begin_step(self.step, share.batch_id, time.time())
+        if self.share is None or self.share.batch_id.epoch != share.batch_id.epoch:
+            self.run_state.prologue_ended()
         self._record_data(share, first_position)
         self.share = share
         self.weight = share.weight
@@ -404,6 +406,7 @@ class Loop:
     def leave(self) -> None:
         """Stop reading and saving steps, because the script has left the loop for any reason."""
         self.stage = Stage.LEFT
+        self.run_state.end_checks()
         self.training.remove_saver(self.saver)
         self.updates.close()
         self.feeder.close()
@@ -413,6 +416,7 @@ class Loop:
         """End the `with` block: report the script's `error`, or else finish the saves and reports."""
         context = self.context
         saver = self.saver
+        self.run_state.end_checks()
         self.updates.close()
         self.training.remove_saver(self.saver)
 

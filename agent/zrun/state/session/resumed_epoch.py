@@ -33,7 +33,7 @@ class RepeatedPrologue:
         self._context = context
         self._train_state = train_state
         self._run_state = run_state
-        self._run_state_copy = deepcopy(run_state.values)
+        self._run_state_copy = run_state.copy()
         self._state_dict_copies = [(owner, _copied(owner.state_dict())) for owner in train_state.stateful.values()]
         self._group_copies = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
         self._versions = self._live_versions()

@@ -155,7 +155,9 @@ class Session:
 
     @property
     def state(self) -> dict[str, Any]:
-        """A dict for the script's own JSON-serializable values, such as the best loss.
+        """A dict for the script's own values, such as the best loss: numbers, strings, containers and small tensors.
+
+        Until the loop is over, assigning a value that cannot be saved raises UsageError.
 
         It is saved separately for each rank. After a resume, the values are available on entering the `with` block.
         """
@@ -169,7 +171,7 @@ class Session:
 
     @state.setter
     def state(self, values: dict[str, Any]) -> None:
-        self._loop.run_state.values = values
+        self._loop.run_state.replace(values)
 
     @property
     def step(self) -> int:

@@ -241,7 +241,7 @@ def _describe(entry: Found) -> tuple[str, str]:
     if hasattr(type(entry.value), "load_state_dict"):
         remedy = f"add {keyword}={entry.path} to Session(…)"
     elif torch.is_tensor(entry.value) and entry.value.numel() == 1:
-        return entry.path, f"keep it in run.state as a float, or exempt it with --set checkpoint.transient={entry.path}"
+        return entry.path, f"keep it in run.state, or exempt it with --set checkpoint.transient={entry.path}"
     else:
         remedy = f"keep it in an object with state_dict() and load_state_dict(), and add {keyword}=… to Session(…)"
     return entry.path, (
