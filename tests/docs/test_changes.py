@@ -32,7 +32,7 @@ PARTS_OF = {
     "Session": "session-loader stream-workers accumulation device-steps pipeline-resume "
     "optimizer-audit scheduler-audit input-audit",
     "ZrunCallback": "trainer-callback lightning-callback batch-seeding",
-    "--capture-loop": "loop-capture loop-passes",
+    "--capture-loop": "loop-capture loop-passes log-flushing",
     "checkpoint.memory_overlap": "snapshot-overlap",
     "loader-signals": "fork-server-signals shm-manager-signals",
     "zrun drill": "drill",

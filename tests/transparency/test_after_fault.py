@@ -154,7 +154,6 @@ def test_a_restarted_set_up_waits_only_for_a_file_that_has_changed(sides, case):
     bare, zrun = sides
     launcher = "torchrun --standalone --local-addr 127.0.0.1 --max-restarts 1 --nproc-per-node 2"
     for side, faults in [(bare, ""), (zrun, case.faults)]:
-        (side.root / "rows.jsonl").write_text('{"x": 1}\n')
         variables = f"OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 FAULTS={faults}"
         for _ in range(1 + faults.count("preemption")):
             side.start(f"echo $$ > ../launcher; {variables} exec [zrun] {launcher} set_up.py {case.kind}")

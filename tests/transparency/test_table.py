@@ -82,6 +82,11 @@ COMMANDS = [
 
 LAUNCHERS = [
     Case("torchrun", "[zrun] torchrun --nproc-per-node 2 loop.py", "model.pt", TORCHRUN),
+    Case("own-print", "[zrun] torchrun --master-port PORT own_print.py", "model.pt"),
+    *(
+        Case(f"set-up-{kind}", f"OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 [zrun] torchrun --master-port PORT --nproc-per-node 2 set_up.py {kind}", "out/weights-1.pt", marks=FRAMEWORK)
+        for kind in ("dataset", "equal")
+    ),
     Case("torchrun-with-port", "[zrun] torchrun --master-port PORT member.py one", "one.pt"),
     Case("accelerate", "[zrun] accelerate launch --use_fsdp --num_processes 2 --main_process_port PORT loop.py", "model.pt", marks=FRAMEWORK),
     Case("accelerate-one-process", "[zrun] accelerate launch --mixed_precision bf16 loop.py", "model.pt", LONE_CHILD, marks=FRAMEWORK),

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 import zrun
+from zrun.core.hooks.layers import Layer
+from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.settings import RankSettings
 
@@ -75,10 +77,25 @@ def scan(stage, script):
     return json.loads((stage.folder / "result.json").read_text())
 
 
+def names_in_builtins(found):
+    return [name for name in found["declared"] + found["undeclared"] if name.startswith(("builtins.", "io.", "_io."))]
+
+
+def test_only_loop_capture_has_a_hook_in_builtins():
+    owners = {
+        (feature.name, feature.layer, feature.installer)
+        for feature in FEATURES.values()
+        for hook in feature.hooks
+        if feature.modules[0] in ("builtins", "io", "_io") or "builtins" in hook.target
+    }
+    assert owners == {("log-flushing", Layer.CAPTURE, None)}
+
+
 def test_every_replaced_attribute_is_in_the_table(stage):
     found = scan(stage, SESSION)
     assert found["undeclared"] == []
-    assert {"builtins.open", "torch.save", "torch.distributed.checkpoint.save"} <= set(found["declared"])
+    assert names_in_builtins(found) == []
+    assert {"torch.save", "torch.distributed.checkpoint.save"} <= set(found["declared"])
     assert found["planted"] == ["codecs.lookup", "torch.nn.modules.linear.Linear.forward"]
     assert (found["optimizer"], found["kernel"], found["unseen"]) == (2, True, False)
     assert stage.notes("warning") == []
@@ -98,6 +115,7 @@ def test_with_all_hooks_off_nothing_is_replaced_and_a_session_still_trains(make_
 def test_every_replaced_attribute_of_the_frameworks_is_in_the_table(stage):
     found = scan(stage, FRAMEWORKS)
     assert found["undeclared"] == []
+    assert names_in_builtins(found) == []
     assert {"Trainer._save_rng_state", "_FitLoop.setup_data"} <= {
         ".".join(one.split(".")[-2:]) for one in found["declared"]
     }

@@ -1,9 +1,6 @@
-"""Seeds and open log files of unedited scripts."""
+"""Seeds and file hooks of unedited scripts."""
 
-import io
-import pickle
 import random
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,7 +9,6 @@ from tests.worker.hooked import install
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart import script_logs
 from zrun.state.components.rng import seed_step
 from zrun.watch.rank.context import RankContext
 from zrun.worker.startup import seeds
@@ -100,42 +96,6 @@ def test_a_torch_on_pythonpath_is_not_searched(tmp_path):
     (tmp_path / "torch.py").write_text("import zrun")
     (tmp_path / "train.py").write_text("import torch")
     assert not imports_zrun([str(tmp_path / "train.py")], [str(tmp_path)])
-
-
-@pytest.fixture
-def rank(install):
-    rank = RankContext(0, 1, 1, RankSettings())
-    install(rank, "log-flushing")
-    return rank
-
-
-@pytest.mark.parametrize("at_boundary", [True, False])
-@pytest.mark.parametrize("mode", ["w", "a", "a+", "ab"])
-def test_open_logs_are_flushed(rank, tmp_path, mode, at_boundary):
-    with (tmp_path / "log").open(mode) as log:
-        log.write(b"1," if "b" in mode else "1,")
-        assert (tmp_path / "log").read_text() == ""
-        rank.poll(at_boundary=at_boundary)
-        assert (tmp_path / "log").read_text() == "1,"
-
-
-def test_open_still_behaves_like_the_builtin(rank, tmp_path):
-    class Storage:
-        opener = open
-
-    assert pickle.loads(pickle.dumps(open)) is open is io.open
-    with pytest.raises(FileNotFoundError) as raised:
-        Storage().opener(tmp_path / "missing")
-    assert [entry.path for entry in raised.traceback] == [Path(__file__)]
-
-
-@pytest.mark.disables_hooks
-def test_an_error_in_log_tracking_does_not_break_open(rank, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(script_logs, "stat", None)
-    for text in "ab":
-        (tmp_path / "log").write_text(text)
-    assert (tmp_path / "log").read_text() == "b"
-    assert capsys.readouterr().err.count("flushing of log files was disabled") == 1
 
 
 @pytest.mark.long

@@ -25,7 +25,7 @@ from zrun.capture.loop_hooks import EditedLoopHooks
 from zrun.capture.refusal import REFUSED, RefusalError
 from zrun.capture.resuming import exits, rewriting
 from zrun.capture.resuming.changed_files import ChangedFiles
-from zrun.capture.saving import plan
+from zrun.capture.saving import plan, script_logs
 from zrun.capture.saving.logs import Logs
 from zrun.capture.script import frames
 from zrun.capture.script.nest import Nest
@@ -69,6 +69,7 @@ class Loops:
             return
         # The guard turns an error into a warning, and the pause hides zrun's own file operations from the tracker.
         with Guard("checkpoint.capture_loop", rank.warn), tracker.paused():
+            script_logs.install(rank)
             self._prepare(tracker, plan.Start(list(arguments), env.snapshot()))
 
     def _prepare(self, tracker: Tracker, start: plan.Start) -> None:

@@ -22,7 +22,7 @@ purpose. `zrun doctor --hooks` lists the hooks of each [feature](#features), and
 ## Turning hooks off
 
 ```sh
-zrun --set disable_hooks=log-flushing train.py                    # a feature
+zrun --set disable_hooks=resume-option train.py                   # a feature
 zrun --set disable_hooks=wandb,torch.serialization.save train.py  # a feature and a single hook
 zrun --set disable_hooks=state train.py                           # a layer, and those after it
 zrun --set disable_hooks=gpu train.py                             # all that call into the GPU's driver

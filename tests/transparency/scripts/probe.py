@@ -4,6 +4,7 @@ import sys
 
 AT_FIRST_LINE = set(sys.modules)
 
+import builtins  # noqa: E402
 import fcntl  # noqa: E402
 import json  # noqa: E402
 import os  # noqa: E402
@@ -63,12 +64,18 @@ def _process():
     return facts | {f"handler {name}": _handler(name) for name in SIGNALS}
 
 
+def _builtins():
+    """A wrapper has another type than the built-in function or class that it replaces."""
+    return {f"builtin {name}": repr(type(value)) for name, value in vars(builtins).items()}
+
+
 AT_IMPORT = _descriptors() | _process()
 
 
 def record(name="main", **more):
     """Record the process as it began and the environment as it is now."""
     facts = AT_IMPORT | {f"variable {variable}": value for variable, value in os.environ.items()} | more
+    facts |= _builtins()
     if "torch" in sys.modules:
         facts["torch threads"] = sys.modules["torch"].get_num_threads()
     folder = ROOT / "facts" / f"{name}-{os.environ.get('LOCAL_RANK', '0')}"

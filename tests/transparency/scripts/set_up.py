@@ -62,7 +62,7 @@ if KIND == "dataset":
 if IS_WRITER:
     while len(list(ROOT.glob(f"ready-{START}-*"))) < SIZE:
         time.sleep(0.05)
-    while BACKEND == "nccl" and START == "1" and not (ROOT / "group-1-1").exists():
+    while os.environ.get("LAZY_GROUP") and START == "1" and not (ROOT / "group-1-1").exists():
         time.sleep(0.05)  # in the first restart, rank 1 has its group before rank 0 does anything
     time.sleep(2 + 2 * int(NODE))
 
@@ -83,7 +83,7 @@ elif KIND == "polled":
 elif KIND == "after-group" and FILE.exists():
     read()
 elif KIND == "dataset":  # the first rank to come fills the cache under a lock, and later reads it under that lock
-    datasets.load_dataset("json", data_files=f"{ROOT}/rows.jsonl", cache_dir=f"{ROOT}/cache")
+    datasets.load_dataset("json", data_files="rows.jsonl", cache_dir=f"{ROOT}/cache")
 
 device = "cpu"
 if BACKEND == "nccl":

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.capture.saving import script_logs
 from zrun.core.strings.formatting import format_list
-from zrun.restart import script_logs
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
 

@@ -33,7 +33,7 @@ class Operation(Enum):
     REMOVE = auto()
     REMOVE_TREE = auto()
     LOG_OPENED = auto()
-    """A log file was opened. Only this event comes after its operation; see script_logs.py."""
+    """A log file was opened. Only this event comes after its operation; only loop capture reports it."""
 
 
 @dataclass

@@ -165,14 +165,6 @@ _PYTHON: Final = (
         hooks=_hooks("execv execve", "Keeps a script that executes itself monitored, and exempts other programs"),
     ),
     Feature(
-        "log-flushing",
-        modules=("builtins",),
-        installer="restart.script_logs:install",
-        without="a killed rank loses the lines that its own log files still buffer",
-        hooks=(Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
-        layer=Layer.RESTART,
-    ),
-    Feature(
         "shared-memory",
         modules=("_posixshmem",),
         installer="watch.process.shm_tracking:install",
@@ -1288,6 +1280,14 @@ _ON_REQUEST: Final = (
             Hook("DataLoader.__iter__", "Records the generators at the start of a pass"),
             Hook("_BaseDataLoaderIter.__next__", "Counts the batches of a pass, and continues a saved one"),
         ),
+        layer=Layer.CAPTURE,
+    ),
+    Feature(
+        "log-flushing",
+        modules=("builtins",),
+        installer=None,
+        without="`checkpoint.capture_loop` saves nothing",
+        hooks=(Hook("open", "Remembers files open for writing text or for appending, to flush them after each step"),),
         layer=Layer.CAPTURE,
     ),
     Feature(

@@ -17,7 +17,7 @@ Path(f"stable.{restarts}.{rank}").write_text(json.dumps(stable))
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 done = torch.load("last.pt")["step"] if "--resume" in sys.argv else 0
-with Path(f"steps.{rank}").open("a") as log:
+with Path(f"steps.{rank}").open("a", buffering=1) as log:
     for step in range(done + 1, 16):
         log.write(f"{step}\n")
         model(torch.randn(8, 4)).sum().backward()

@@ -1,10 +1,11 @@
-"""Flushes the log and metrics files that a script keeps open, so that a killed rank leaves no gap in them.
+"""Flushes the log and metrics files that a captured script keeps open, so that a killed rank leaves no gap in them.
 
 A resumed job does not repeat the steps whose rows were still buffered. Files are therefore flushed at the end of each
 step and phase, and by the watcher thread while the training thread is blocked.
 
 To find the files, this module wraps `open`. An audit hook would not do: it gets the path but not the file object, and
-finding that would take a scan of the whole heap.
+finding that would take a scan of the whole heap. A script can tell the wrapper from the built-in function, so no job
+gets it without `checkpoint.capture_loop`.
 """
 
 import functools
@@ -17,7 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zrun.core.hooks import dynamo
-from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.patches import acquire
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.watch.guard import Guard
@@ -101,7 +102,9 @@ def open_buffers() -> list[Any]:
     return [buffer for logs in _installed for buffer in logs.buffers()]
 
 
-def install(patches: Patches, rank: RankContext) -> None:
+def install(rank: RankContext) -> None:
+    if (patches := acquire("log-flushing")) is None:
+        return
     logs = ScriptLogs()
     _installed[:] = [logs]
     patches.replace("open", functools.partial(_Open, rank, logs))
