@@ -45,7 +45,7 @@ def test_a_job_ends_with_the_weights_of_plain_torchrun(make_job, reference, stra
     job = make_job(
         " ".join([str(SCRIPTS / "strategy_session.py"), ",".join(strategies), *faults]),
         nproc=RANKS,
-        extra="seed: 0\n" + ("watchdog: {patience: 15s}\n" if "hang" in faults else ""),
+        extra="seed: 0\nrng: derived\n" + ("watchdog: {patience: 15s}\n" if "hang" in faults else ""),
         every=100,
         memory="3 steps",
     )

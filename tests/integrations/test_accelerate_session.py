@@ -50,7 +50,7 @@ def test_the_example_resumes_exactly(plugin, null_gpu_env, tmp_path):  # noqa: F
     assert len(results(bare.stdout)) == 13
 
     job = Job(tmp_path, env)
-    command = [*ZRUN, "--set", "rng=stream", "--set", "checkpoint.memory_every=6 steps", *launch, "train.py"]
+    command = [*ZRUN, "--set", "checkpoint.memory_every=6 steps", *launch, "train.py"]
     try:
         with (tmp_path / "launch-1.out").open("w") as out:
             job.launches.append(subprocess.Popen(command, cwd=tmp_path, env=env, stdout=out, stderr=out))

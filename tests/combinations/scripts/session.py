@@ -1,4 +1,4 @@
-"""A loop with Session and Loader."""
+"""A loop with Session and Loader, whose dropout draws from the saved generators."""
 
 import itertools
 import os

@@ -106,9 +106,9 @@ def seeded(seed, loader="torch.utils.data.DataLoader(Noise(), 4)"):
     return loop(setup, "seen.extend([batch.sum().item(), torch.rand(()).item()])")
 
 
-def draws(folder, script, **settings):
+def draws(folder, script, rng="derived", **settings):
     run = Run(folder)
-    assert run.attempt(script, **settings) == []
+    assert run.attempt(script, rng=rng, **settings) == []
     return run.seen
 
 
@@ -120,13 +120,20 @@ def test_the_scripts_seed_acts_like_the_jobs_unless_that_is_set(tmp_path, loader
     assert draws(tmp_path / "d", seeded(2, loader), seed_explicit=True) == draws(tmp_path / "e", seeded(0, loader))
 
 
-@pytest.mark.parametrize("save", [14, None])
-def test_a_run_keeps_a_seed_from_the_clock(run, tmp_path, save):
-    run.attempt(seeded(1), save=save, crash=15)
+def test_by_default_the_jobs_seed_acts_on_the_data_and_the_scripts_on_the_steps(tmp_path):
+    first, second = (draws(tmp_path / str(seed), seeded(seed), rng=None) for seed in (1, 2))
+    mixed = draws(tmp_path / "mixed", seeded(2), rng=None, seed=1)
+    assert set(first).isdisjoint(second)
+    assert (mixed[::2], mixed[1::2]) == (first[::2], second[1::2])
+
+
+@pytest.mark.parametrize(("save", "rng"), [(14, None), (14, "derived"), (None, "derived")])
+def test_a_run_keeps_a_seed_from_the_clock(run, tmp_path, save, rng):
+    run.attempt(seeded(1), save=save, crash=15, rng=rng)
     if save:
         (tmp_path / "seed.json").unlink()
-    assert run.attempt(seeded(2)) == []
-    assert run.seen[-60:] == draws(tmp_path / "undisturbed", seeded(1))
+    assert run.attempt(seeded(2), rng=rng) == []
+    assert run.seen[-60:] == draws(tmp_path / "undisturbed", seeded(1), rng)
     assert json.loads((tmp_path / "seed.json").read_text()) == {"seed": 1}
 
 
@@ -138,7 +145,7 @@ def test_an_unseeded_script_gets_0_without_the_launcher_too():
 
 def test_a_run_of_an_earlier_release_keeps_its_seed(run, tmp_path):
     with saving_as_earlier_releases():
-        run.attempt(seeded(5), save=14, seed_explicit=True)
+        run.attempt(seeded(5), save=14, seed_explicit=True, rng="derived")
     assert run.attempt(seeded(5), save=22) + run.attempt(seeded(5)) == []
     assert run.seen == draws(tmp_path / "undisturbed", seeded(0))
 

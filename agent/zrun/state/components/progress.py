@@ -25,6 +25,8 @@ class Progress:
     """How the model is distributed, such as "ddp" or "fsdp"."""
     session: dict[str, Any] = field(default_factory=dict)
     """Since 0.8.0, a Session's `seed` from its script, its `updates`, and the audit's record of its `variables`."""
+    rng: str | None = None
+    """In a restored progress, the `rng` with which a Session has saved it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,7 +65,7 @@ def apply(state: dict[str, Any]) -> list[str]:
     return warnings
 
 
-_KEY: Final = "rng/streams"
+KEY: Final = "rng/streams"
 
 
 class RngState:
@@ -76,11 +76,11 @@ class RngState:
         self.rank = rank
 
     def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
-        flatten_into(_KEY, capture(), shards, values)
+        flatten_into(KEY, capture(), shards, values)
 
     def resume(self, source: CheckpointReader) -> list[str]:
         """Restore the generators and return warnings. This must be the last action of a restore."""
-        saved = source.values.get(_KEY)
+        saved = source.values.get(KEY)
         if saved is None:
             return ["the checkpoint has no RNG state (it was not saved with rng: stream), so none is restored"]
         if not source.same_world:

@@ -103,7 +103,7 @@ class TrainState:
         )
         _require_state_dicts(self.stateful)
 
-        self._streams = streams
+        self.streams = streams
         self.loader = loader
         self._sampling_loader = loader if loader is not None and loader.sampler is not None else None
         """The loader, if it has a sampler whose state must be saved."""
@@ -257,8 +257,8 @@ class TrainState:
                 flatten_into(key, module.get_extra_state(), shards, values)
         for ddp in self._ddp:
             ddp.save(shards, values)
-        if self._streams is not None:
-            self._streams.save(shards, values)
+        if self.streams is not None:
+            self.streams.save(shards, values)
         return shards, values
 
     def model_device(self) -> torch.device:
@@ -343,7 +343,7 @@ class TrainState:
             self._deferred.pop()()
         for adapter in self._engines.adapters.values():
             adapter.after_load()
-        return warnings + (self._streams.resume(source) if self._streams else [])
+        return warnings + (self.streams.resume(source) if self.streams else [])
 
     # Describing the state
 

@@ -109,6 +109,7 @@ def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:
         quarantined=decode(saved["quarantined"], source.read_whole_tensor),
         strategy=manifest.strategy,
         session=decode(source.values.get(SESSION_KEY, {}), source.read_whole_tensor),
+        rng=manifest.fingerprint.get("rng"),
     )
 
 

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from zrun.core.errors import UsageError
-from zrun.state.components.rng import RngState
 from zrun.state.components.train_state import TrainState
 from zrun.state.session.feeder import Feeder
 from zrun.watch.objects.wrappers import as_object_list
@@ -26,15 +25,14 @@ class Components:
     creator: str
     """The name of the module that has created the Session."""
 
-    def train_state(self, streams: RngState | None) -> TrainState:
-        """Return all that a save must contain. `streams` saves the random generators, if those are to be saved."""
+    def train_state(self) -> TrainState:
+        """Return all that a save must contain, apart from the random generators."""
         return TrainState(
             model=self.model,
             optimizers=self.optimizer,
             schedulers=self.scheduler,
             scalers=self.scaler,
             extras=self.extras,
-            streams=streams,
             loader=self.feeder.source,
         )
 
@@ -45,7 +43,7 @@ class Components:
 
         has_data = self.feeder.source is not None
         # The replica matters only if zrun assigns the samples or the seeds. With `rng: stream`, the script seeds.
-        matters = has_data or context.settings.rng != "stream"
+        matters = has_data or self.feeder.generators.is_derived
 
         try:
             if world_size > 1:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+from torch.utils.data import DataLoader
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
@@ -27,6 +28,7 @@ from zrun.state.data.seeding import GlobalSeeds
 from zrun.state.data.shares import Share
 from zrun.state.loaders import dispatch, resampling
 from zrun.state.loaders.cursor import Cursor
+from zrun.state.loaders.saved_workers import is_running
 from zrun.state.resize import dealing
 from zrun.state.resize.resizer import Resizer
 from zrun.state.session.epoch_seeding import EpochSeeding
@@ -49,6 +51,10 @@ class _NextBatch(NamedTuple):
     digest: int
 
 
+def _ignore_order(_has_whole_order: bool) -> None:
+    """Take the place of `keep_shuffle_draws`, so that the script's generators do not advance."""
+
+
 class DataLoaderFeeder(Feeder):
     """Reads a DataLoader, or an iterable dataset of batches such as a WebLoader. It also saves the position.
 
@@ -66,11 +72,12 @@ class DataLoaderFeeder(Feeder):
         super().__init__(context)
         self.source = self
         """The object that a save asks for `cursor` and `sampler_state`."""
+        self.dataloader = self._data.base_loader
         self.dataset: Any = self._data.dataset
         self.sampler = self._data.sampler
         self._shuffle = EpochShuffle(self._data)
         """Repeats an epoch's order. Its `saved` holds the restored `sampler_state()`, until a pass opens with it."""
-        self._seeding = EpochSeeding(context)
+        self._seeding = EpochSeeding(context, self.generators)
         """Provides the seeds of each epoch and each read."""
         self._length = loader_parts.length_of(loader)
 
@@ -471,13 +478,21 @@ class DataLoaderFeeder(Feeder):
             self._shuffle.resume_epoch(saved)
             plan = self._plan_epoch(on_order=partial(self._shuffle.restore_sampler, saved))
         else:
-            self._shuffle.record_origin()
-            plan = self._plan_epoch(on_order=self._seeding.keep_shuffle_draws)
+            self._seeding.seed_shuffle(self.epoch)
+            self._shuffle.record_origin(starts_at_first_read=self._starts_at_first_read())
+            on_order = _ignore_order if self._restarts_stream_workers() else self._seeding.keep_shuffle_draws
+            plan = self._plan_epoch(on_order)
         self._expected_batch = _NextBatch(*saved["next"]) if saved.get("next") else None
         if self._data.can_skip_by_index:
             return IndexedPass(self._data.loader, plan)
 
-        stream = StreamPass(self._data.loader, plan, self._streams, seeds_reads=self._data.is_stateful)
+        stream = StreamPass(
+            self._data.loader,
+            plan,
+            self._streams,
+            seeds_reads=self._data.is_stateful,
+            starts_at_first_read=self._shuffle.starts_at_first_read,
+        )
         if not resumed:
             stream.begin()
             return stream
@@ -485,6 +500,22 @@ class DataLoaderFeeder(Feeder):
         if self._streams.has_reported_risk:  # a second report, of a different batch, would add nothing
             self._expected_batch = None
         return stream
+
+    def _starts_at_first_read(self) -> bool:
+        """Whether the first read of a stream has to use the script's generators, as it does without zrun.
+
+        Only a plain DataLoader over an IterableDataset has drawn all that it needs once `iter()` returns. Any other,
+        such as Accelerate's, may draw its workers' seed and its shuffle during the first read.
+        """
+        data = self._data
+        is_plain = data.is_iterable and type(data.loader) is DataLoader
+        return not (self.generators.is_derived or data.can_skip_by_index or is_plain)
+
+    def _restarts_stream_workers(self) -> bool:
+        """Whether the next pass draws a seed for persistent workers, which an uninterrupted run does only once."""
+        loader = self._data.base_loader
+        is_persistent_stream = self._data.is_iterable and getattr(loader, "persistent_workers", False)
+        return bool(self.epoch and is_persistent_stream and not is_running(loader))
 
     def _plan_epoch(self, on_order: Callable[[bool], None]) -> EpochPlan:
         """Tell a new pass where it starts, which positions it skips, and how it is seeded.

@@ -38,8 +38,15 @@ class EpochShuffle:
         self.is_seeded_equally = False
         """Whether the script has seeded torch and the sampler alike on all ranks. The feeder sets it."""
 
-    def record_origin(self) -> None:
+    def record_origin(self, *, starts_at_first_read: bool) -> None:
         self.origin = {"order": self.order_state.state_dict(), "rng": rng.capture(devices=False)}
+        if starts_at_first_read:
+            self.origin["starts_at_first_read"] = True
+
+    @property
+    def starts_at_first_read(self) -> bool:
+        """Whether a stream's first read has drawn from the origin's generators. Up to 0.8.0, it never did."""
+        return "starts_at_first_read" in self.origin
 
     # Resuming
 

@@ -31,6 +31,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import DataSource
 from zrun.state.data.shares import Share
+from zrun.state.session.generators import Generators
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.mesh import DataParallel
 
@@ -44,9 +45,13 @@ class Feeder:
     """Whether `epochs()` can be used."""
     repeats = False
     """Whether `steps()` goes on to the next epoch when `read` returns None. Otherwise the data is exhausted."""
+    dataloader: Any = None
+    """The script's own DataLoader, without its wrappers."""
 
     def __init__(self, context: RankContext) -> None:
         self._context = context
+        self.generators = Generators(context)
+        """The script's random generators, which both the loop and the reads have to respect."""
         self.skipped: list[str] = []
         """The ids of the quarantined batches that have been passed."""
         self.added_steps = 0

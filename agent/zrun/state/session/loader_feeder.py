@@ -108,7 +108,7 @@ class LoaderFeeder(Feeder):
 
         The seed derives from the script's own, so it is equal on all ranks only if that is.
         """
-        if self._context.settings.rng != "stream":
+        if self.generators.is_derived:
             # Epochs 0, 1, ... are seeded like steps -2, -3, ... of rank 0, so they share no seed with a real step.
             rng.seed_step(self._script_seed, 0, -2 - self.position[0])
 
@@ -132,7 +132,7 @@ class LoaderFeeder(Feeder):
     def read(self, step: int) -> Share | None:
         self._shares = self._shares or cast("Generator[Share, None, None]", iter(self.loader))
         # A Loader without workers reseeds this process, which must not affect the script's RNG streams.
-        with preserve_states() if self._context.settings.rng == "stream" else nullcontext():
+        with nullcontext() if self.generators.is_derived else preserve_states():
             share = next(self._shares, None)
         if share is not None:
             for batch in share.skipped:

@@ -1,4 +1,4 @@
-"""Runs a Session: restores its state, reads and seeds each step, and has it saved.
+"""Runs a Session: restores its state, reads the batch of each step, and has it saved.
 
 The script's lines lead to these methods of Loop:
 
@@ -83,6 +83,7 @@ class Loop:
         self.updates = Updates(context)
         self.saver = StateSaver(context, self)
         self._seed = context.part(RunSeed)
+        self._rng = components.feeder.generators
         self._previewed: Progress | None = None
         """The state that the job is expected to resume from."""
         self._variables: dict[str, Any] = {}
@@ -110,9 +111,7 @@ class Loop:
         self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
         session_begins()
         self.training.use_session()
-        self._rng = rng.RngState(context.settings.seed, self.rank)
-        # By default each step is seeded anew. Only with `rng: stream` do the generators run on, and so need saving.
-        self.train_state = self.components.train_state(self._rng if context.settings.rng == "stream" else None)
+        self.train_state = self.components.train_state()
         self.saver.open(self.train_state, self.rank, self._world_size)
         self.stage = max(self.stage, Stage.ENTERED)  # entering the Session again must not allow a second loop
         self._preview()
@@ -143,9 +142,10 @@ class Loop:
         self._ranks = Consensus(self.rank, self._world_size)
         self._choose_seed()
         self._rng.seed = self._seed.value
+        self._rng.choose_mode(self._previewed, has_data=components.feeder.source is not None)
 
         # The fingerprint has the settings that a resume compares with those of the saved state.
-        fingerprint = {"seed": settings.seed, "total_steps": total, "rng": settings.rng or "derived"}
+        fingerprint = {"seed": settings.seed, "total_steps": total, "rng": self._rng.mode}
         fingerprint |= self._attach_data(epoch_loop=epochs is not None)
 
         planned_steps = total
@@ -171,14 +171,19 @@ class Loop:
         components = self.components
         # Data and seeds follow the data-parallel rank, so the ranks that hold parts of one replica get the same ones.
         replica = components.find_replica(context, self.rank, self._world_size)
-        self._rng.rank = replica.rank
         self._data.data_parallel_rank = replica.rank
 
         # With this flag, zrun ignores the reads of other DataLoaders. An epoch loop leaves it off, because such reads
         # show progress between its epochs, as in a validation.
         context.has_loader = isinstance(components.feeder.source, Loader) and not epoch_loop
         self.feeder = components.feeder
-        return self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epoch_loop)
+        fingerprint = self.feeder.attach(replica, self.rank, self._world_size, epoch_loop=epoch_loop)
+
+        # This may seed the generators, so it comes after the feeder has noted the seeds of the set-up.
+        self._rng.begin(self._ranks, replica, self.train_state.model_device(), self.feeder.dataloader)
+        if not self._rng.is_derived:
+            self.train_state.streams = self._rng
+        return fingerprint
 
     def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
         """Restore the newest state, if any, and move the step, `run.state` and the data to it."""
@@ -262,7 +267,7 @@ class Loop:
             self.leave()
 
     def begin_step(self) -> Any:
-        """Publish the next step and its batch id, read the batch, and seed the step. Return what the script gets."""
+        """Publish the next step and its batch id, read the batch, and seed a derived step. Return the batch."""
         context = self.context
         step = self.step + 1
         # If the feeder has already read ahead to see whether the epoch goes on, that time counts towards this step.
@@ -280,7 +285,7 @@ class Loop:
             self.step -= 1
             return batch
 
-        if context.settings.rng != "stream":
+        if self._rng.is_derived:
             rng.seed_step(self._rng.seed, self._rng.rank, step)
         if context.device_steps is not None:
             context.device_steps.begin_step(step)
@@ -443,6 +448,9 @@ class Loop:
         if (trace := self.context.drill_tracer) is None:
             return
         shards, values = self.train_state.flatten()
+        # A generator matters only through the steps that it affects, and libraries draw from Python's once per process.
+        shards = [shard for shard in shards if not shard.name.startswith("rng/")]
+        values = {key: value for key, value in values.items() if not key.startswith("rng/")}
         if not isinstance(self.train_state.loader, Loader):
             # A DataLoader's position names the job and has timings. The drill compares each step's samples.
             shards = [shard for shard in shards if not shard.name.startswith(SAMPLER)]

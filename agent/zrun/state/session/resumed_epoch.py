@@ -38,7 +38,7 @@ class RepeatedPrologue:
         self._group_copies = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
         self._versions = self._live_versions()
         # With `rng: stream`, the generators are not seeded at each step, so repeated draws would shift all later ones.
-        self._rng = rng.capture() if context.settings.rng == "stream" else None
+        self._rng = rng.capture() if train_state.streams is not None else None
 
     def _live_versions(self) -> list[int]:
         """Return torch's counts of the in-place changes to each parameter."""

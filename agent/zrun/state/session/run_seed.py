@@ -69,8 +69,11 @@ class RunSeed:
         seed = torch.initial_seed()
         if seed == self._left_behind:
             return self.of_script
-        # The launcher seeds torch with 0. Without it, torch starts with 64 random bits.
-        is_seeded_by_launcher = self._context.heartbeat is not None and not self._context.settings.observe
-        if not is_seeded_by_launcher and seed == _SEED_AT_IMPORT and seed >> 32:
-            return 0
-        return seed % _SEED_LIMIT
+        return 0 if has_seed_from_entropy(self._context) else seed % _SEED_LIMIT
+
+
+def has_seed_from_entropy(context: RankContext) -> bool:
+    """Whether neither the launcher nor the script has seeded torch, which then starts with 64 random bits."""
+    is_seeded_by_launcher = context.heartbeat is not None and not context.settings.observe
+    seed = torch.initial_seed()
+    return not is_seeded_by_launcher and seed == _SEED_AT_IMPORT and seed >> 32 > 0

@@ -6,9 +6,10 @@ runs again from its first line, so everything else is rebuilt by its own code. d
 
 Session only presents the API. The work is done by parts with one job each:
 
-    Loop                 the stages below; reads and seeds each step                        session/loop.py
+    Loop                 the stages below; begins and completes each step                   session/loop.py
       EpochLoop          drives it for `epochs()` and `batches()`                           session/epochs.py
       Feeder             the data and its position                                          session/feeder.py
+      Generators         the random generators, and who seeds them                          session/generators.py
     Training             counts the steps, and acts at each safe point                      zrun.watch.steps
       StopHandler        agrees with the agent on the step of a stop or requested save      zrun.watch.steps
       StateSaver         restores the state, and takes snapshots and checkpoints            saves/state_saver.py
@@ -26,8 +27,8 @@ Stages
     LEFT      The loop is over. `save()` writes at once, and leaving the block waits for the save in progress.
 
 A step
-    1. Begin: publish the step and its batch id in the heartbeat, read the batch, and seed the generators from
-       (seed, data-parallel rank, step). With `rng: stream` they are not seeded, but saved with the state.
+    1. Begin: publish the step and its batch id in the heartbeat, and read the batch. With `rng: derived`, seed the
+       generators from (seed, data-parallel rank, step). With `rng: stream` they run on, and are saved with the state.
     2. The script's body runs.
     3. Complete, when the script asks for the next batch: check the loss, and count the step in the heartbeat.
     4. The safe point: take a snapshot if one is due, run the audit, then save or stop if that is due.
@@ -41,7 +42,7 @@ A resume
        or on disk. If it cannot be read, they all try the next one.
     2. They load it into the script's objects in place, and fence off earlier attempts.
     3. The feeder seeks to the saved position, and the loop continues with the following step. That step gets the same
-       batch and the same seeds as before, so it computes the same result.
+       batch and random numbers as before, so it computes the same result.
 
 Invariants
     No step is saved before it is complete. A save also waits for accumulated gradients to be applied, within a limit.

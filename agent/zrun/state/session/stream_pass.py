@@ -31,10 +31,13 @@ class StreamPass:
         it fails                      batches 0 to 99 are read and dropped
         the stream has no position    its first batch counts as number 100
 
-    The reads draw from generators of their own. With `seeds_reads`, those are seeded by each position.
+    The reads draw from generators of their own. With `seeds_reads`, those are seeded by each position. With
+    `starts_at_first_read`, the read of batch 0 is a part of the loader's start, and draws from the global generators.
     """
 
-    def __init__(self, loader: Any, plan: EpochPlan, cursor: Cursor, *, seeds_reads: bool) -> None:
+    def __init__(
+        self, loader: Any, plan: EpochPlan, cursor: Cursor, *, seeds_reads: bool, starts_at_first_read: bool = False
+    ) -> None:
         self.end: int | None = None
         """The number of batches in the epoch, once its end has been read."""
         self.is_left_unread = False
@@ -44,6 +47,7 @@ class StreamPass:
         self._plan = plan
         self._cursor = cursor
         self._seeds_reads = seeds_reads
+        self._starts_at_first_read = starts_at_first_read
         self._generators = PrivateRng(plan.order_seeds)
 
         self._batches: Iterator[Any] = iter(())
@@ -130,8 +134,12 @@ class StreamPass:
         while True:
             position = self._loader_position
             self._loader_position += 1
-            with self._reading(position):
+            if position == 0 and self._starts_at_first_read:
                 batch = next(self._batches, END)
+                self._plan.on_order(False)
+            else:
+                with self._reading(position):
+                    batch = next(self._batches, END)
             if batch is END:
                 # A further read after the end has a higher position, so only the first one counts.
                 self.end = position if self.end is None else self.end

@@ -32,6 +32,7 @@ from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.worker.startup.script_imports import imports_zrun
 
 _BEFORE_ANY_STEP: Final = -1
@@ -58,9 +59,9 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
     number = 0 if own_job else rank.rank
     api_seed = _seed_from_job_id(job) if rank.settings.is_shell_line and not job_sets_seed else configured_seed
     if job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
-        seeder = _Seeder(rank, number, api_seed)
+        seeder = _Seeder(rank, number, api_seed, is_for_api=True)
     else:
-        seeder = _Seeder(rank, number, _seed_from_job_id(job) + number)
+        seeder = _Seeder(rank, number, _seed_from_job_id(job) + number, is_for_api=False)
         # `imports_zrun` only scans source files, so code that is loaded dynamically may still use the API.
         _on_api_use[:] = [partial(seeder.switch, api_seed)]
 
@@ -110,11 +111,13 @@ def api_used() -> None:
 class _Seeder:
     """Seeds Python and NumPy differently on each rank, and torch with `seed` itself."""
 
-    def __init__(self, rank: RankContext, number: int, seed: int) -> None:
+    def __init__(self, rank: RankContext, number: int, seed: int, *, is_for_api: bool) -> None:
         self._rank = rank
         self._number = number
         """The rank from which the seeds are derived."""
         self._seed = seed
+        self._is_for_api = is_for_api
+        """The script may create a Session, which has to know whether the script has seeded torch."""
         self._seeded: dict[str, tuple[Any, object]] = {}
         """Each generator's module, and what identifies the seed that it got here."""
 
@@ -122,11 +125,17 @@ class _Seeder:
         if self._rank.is_forked_child:
             return  # this is a child process of the rank, and all of those would draw the same numbers
         derived = derive_seeds(self._seed, self._number, _BEFORE_ANY_STEP)
+        seed = {"torch": self._seed, "random": derived.python, "numpy.random": derived.numpy}[name]
         if name == "torch":
-            module.manual_seed(self._seed)
+            module.manual_seed(seed)
         else:
-            module.seed(derived.python if name == "random" else derived.numpy)
+            module.seed(seed)
         self._seeded[name] = module, _identify(name, module)
+
+        set_up = self._rank.part(SetUpSeeds)
+        set_up.record(name, seed)
+        if name == "torch" and self._is_for_api:
+            set_up.watch_torch(module)
 
     def follow_rank(self) -> None:
         """Give Python and NumPy the seeds of the process's present rank, unless the script has used or seeded them."""
@@ -138,6 +147,7 @@ class _Seeder:
     def switch(self, seed: int) -> None:
         """Use another seed, but leave alone every generator that the script may have seeded."""
         self._seed = seed
+        self._is_for_api = True
         for name, (module, identity) in [*self._seeded.items()]:
             if _identify(name, module) == identity:
                 self.seed(name, module)

@@ -21,6 +21,7 @@ _BY_MODULE: Final = {
     "multiprocessing.process": {"BaseProcess.start": "_"},
     "torch": {
         "autograd.backward": "tensors, ...",
+        "cuda.manual_seed_all": "seed",
         "profiler.profile.start": "_",
         "profiler.profile.stop": "_",
     },

@@ -1399,6 +1399,14 @@ _ON_REQUEST: Final = (
         layer=Layer.STATE,
     ),
     Feature(
+        "script-seed",
+        modules=("torch",),
+        installer=None,
+        without="a `Session` takes a script that gives torch the job's own seed, 0 by default, for an unseeded one",
+        hooks=(Hook("cuda.manual_seed_all", "Notes that the script has called `torch.manual_seed`"),),
+        layer=Layer.STATE,
+    ),
+    Feature(
         "session-loader",
         modules=_LOADER,
         installer=None,

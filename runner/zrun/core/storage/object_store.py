@@ -91,7 +91,8 @@ class ObjectStore:
                 # A `passing` error is a transient one, such as a timeout or throttling.
                 if not error.passing or not tries_left:
                     raise
-            self._sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
+            # The jitter must not come from the global generator, whose numbers belong to the script.
+            self._sleep(pause_s * random.SystemRandom().uniform(0.5, 1.0))
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         raise AssertionError("unreachable")
 
