@@ -84,10 +84,10 @@ class Generators(rng.RngState):
         self._torch_seed = seeds.torch
         self._other_loaders = OtherLoaders(loader)
 
-        self._initial = _digests(self._own_states(rng.capture(), self._device_index()))
+        self._start_digests = _digests(self._own_states(rng.capture(), self._device_index()))
         """A digest of each generator at the loop's start."""
-        rank_digests = [digests for digests, _ in ranks.gather_distinct(self._initial)]
-        self._seeded_alike = {name for name in self._initial if len({one.get(name) for one in rank_digests}) == 1}
+        rank_digests = [digests for digests, _ in ranks.gather_distinct(self._start_digests)]
+        self._seeded_alike = {name for name in self._start_digests if len({one.get(name) for one in rank_digests}) == 1}
 
     def _find_unseeded(self) -> set[str]:
         """Return the generators that the script has not seeded. The job's `seed` does not count as seeding."""
@@ -185,7 +185,7 @@ class Generators(rng.RngState):
         training, and each replica gets its own seed.
         """
         continued = {name: state for name, state in saved_states.items() if self._was_equal(name, source)}
-        for name, digest in self._initial.items():
+        for name, digest in self._start_digests.items():
             if name not in continued:
                 replica = self.rank if name in self._seeded_alike else 0
                 _seed(name, sample_seed(digest, source.manifest.step, replica))
