@@ -87,7 +87,9 @@ class Generators(rng.RngState):
         self._start_digests = _digests(self._own_states(rng.capture(), self._device_index()))
         """A digest of each generator at the loop's start."""
         rank_digests = [digests for digests, _ in ranks.gather_distinct(self._start_digests)]
-        self._seeded_alike = {name for name in self._start_digests if len({one.get(name) for one in rank_digests}) == 1}
+        self._seeded_alike = {
+            name for name in self._start_digests if len({digests.get(name) for digests in rank_digests}) == 1
+        }
 
     def _find_unseeded(self) -> set[str]:
         """Return the generators that the script has not seeded. The job's `seed` does not count as seeding."""
