@@ -14,6 +14,7 @@ from typing import Final
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.commands.running.torchrun_form import Request
 from zrun.core import env
+from zrun.core.command.launcher_words import mentions_launcher
 from zrun.core.interpreters import is_installed_apart
 from zrun.core.ipc.command_folder import NOTIFYING_JOB, CommandContext, Launch
 from zrun.core.resume_advice import TYPED
@@ -116,7 +117,10 @@ def _is_shell_line(launch: Launch, context: CommandContext) -> bool:
     """Whether a shell script or a similar program makes this launch, or the one that this launch continues."""
     if launch.is_stage or context.is_stage:
         return True
-    # srun's tasks keep the seeding of the command with which they began. A typed launcher is no job itself.
-    if launch.is_task or not context.job:
-        return False
-    return context.words[0] != "-m" and not context.words[0].endswith(".py")
+    if launch.is_task:
+        return False  # srun's tasks keep the seeding of the command with which they began
+    words = context.words
+    is_python = words[0] == "-m" or words[0].endswith(".py")
+    # A word with a space may be a shell's own command line, as in `bash -c`.
+    is_launcher = mentions_launcher([word for word in words if " " not in word])
+    return not (is_python or is_launcher)
