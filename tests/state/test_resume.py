@@ -74,7 +74,7 @@ def test_the_scripts_own_streams_continue_where_they_were(tmp_path: Path, worker
 
 @pytest.mark.e2e
 @pytest.mark.long
-def test_per_rank_streams_and_values_are_reported_lost_at_another_world_size(tmp_path: Path) -> None:
+def test_per_rank_values_are_reported_lost_and_streams_stay_apart_at_another_world_size(tmp_path: Path) -> None:
     told = Told(
         tmp_path,
         [
@@ -91,7 +91,6 @@ def test_per_rank_streams_and_values_are_reported_lost_at_another_world_size(tmp
     )
     assert told.statuses("fewer", 2) == [0, 0]
     reported = told.output("fewer", 2)
-    assert "RNG states belong to the 3 ranks that saved them" in reported
     assert "with different values; rank 0's are used: ema/module.norm.running_mean, " in reported
     after = [told.steps("fewer", rank)[-1]["drawn"] for rank in range(2)]
     assert after[0] != after[1], "each rank draws its own"

@@ -127,7 +127,11 @@ def check_independent_models(rank):
         seen = []
         for mesh in (None, dist.group.WORLD):
             loader = Loader(range(8), global_batch=8)
-            with patch.object(RankContext, "warn") as warn, Session(model, data=loader, mesh=mesh) as run:
+            with (
+                attempt("", rng="derived", strict=False),
+                patch.object(RankContext, "warn") as warn,
+                Session(model, data=loader, mesh=mesh) as run,
+            ):
                 seen += [(batch.tolist(), random.random()) for batch in run.steps(1)]
             assert ("mesh=" in str(warn.call_args_list)) == (rank == 0 and mesh is None)
         assert seen[0] == seen[1]
@@ -135,7 +139,7 @@ def check_independent_models(rank):
 
 def act(rank):
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", OMP_NUM_THREADS="1")
-    for number, options in enumerate([{}, {"use_seedable_sampler": True}]):
+    for number, options in enumerate([{}, {"use_seedable_sampler": True}, {"dispatch_batches": True}]):
         for step in (4, 6, 10, None):  # during accumulation, after an epoch, and in an epoch's last batch
             with attempt(FOLDER / str(number), save_every_steps=1), suppress(CrashError):
                 result = train(options, session=True, crash_in=step)

@@ -34,6 +34,7 @@ _RECORD_KEY: Final = "rng/session"
 """Where a save has what `resume` needs besides the states. Releases up to 0.8.0 have not written it."""
 _LOOP_START: Final = 0
 """The step number from which an unseeded generator's seed is derived. No real step has it."""
+_MODULES: Final = {"python": "random", "numpy": "numpy.random", "torch": "torch"}
 
 
 class Generators(rng.RngState):
@@ -78,10 +79,7 @@ class Generators(rng.RngState):
                 self._warn_if_seeded_alike(ranks)
             return
 
-        seeds = derive_seeds(self.seed, replica.rank, _LOOP_START)
-        for name in self._find_unseeded():
-            _seed(name, seeds.devices if name == "device" else getattr(seeds, name))
-        self._torch_seed = seeds.torch
+        self._seed_unseeded()
         self._other_loaders = OtherLoaders(loader)
 
         self._start_digests = _digests(self._own_states(rng.capture(), self._device_index()))
@@ -90,6 +88,16 @@ class Generators(rng.RngState):
         self._seeded_alike = {
             name for name in self._start_digests if len({digests.get(name) for digests in rank_digests}) == 1
         }
+
+    def _seed_unseeded(self) -> None:
+        """Seed by replica what the script has not seeded. For a later Session of this process, that stays unseeded."""
+        seeds = derive_seeds(self.seed, self.rank, _LOOP_START)
+        self._torch_seed = seeds.torch
+        for name in self._find_unseeded():
+            seed = seeds.torch if name == "device" else getattr(seeds, name)
+            _seed(name, seed)
+            if name in _MODULES:
+                self._context.part(SetUpSeeds).record(_MODULES[name], seed)
 
     def _find_unseeded(self) -> set[str]:
         """Return the generators that the script has not seeded. The job's `seed` does not count as seeding."""

@@ -17,7 +17,7 @@ _MAX_BLOCKS: Final = 1000
 
 
 class SetUpSeeds:
-    """A part of the RankContext. worker/startup/seeds.py fills it."""
+    """A part of the RankContext. worker/startup/seeds.py fills it, and a Session if it seeds again."""
 
     def __init__(self, context: RankContext) -> None:
         self._context = context
