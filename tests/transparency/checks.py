@@ -77,3 +77,13 @@ def began_only_the_first_member(bare, _zrun):
 def watched_its_workers(_bare, zrun):
     """Workers that zrun had not taken for ranks would be equal too."""
     assert list(zrun.folder.glob("runs/*/logs/attempt-1/rank-1*"))
+
+
+def drew_other_samples_in_each_line(bare, zrun):
+    for side in (bare, zrun):
+        assert len(set(side.files().values())) == 4
+
+
+def kept_its_replicas_equal(_bare, zrun):
+    assert zrun.files()["weights-0"] == zrun.files()["weights-1"]
+    assert list(zrun.folder.glob("runs/*/checkpoints/step-000024")), "the script has used no Session"

@@ -167,3 +167,36 @@ def test_a_restarted_set_up_waits_only_for_a_file_that_has_changed(sides, case):
     assert tuple(one["class"] for one in verdict["incidents"] if one["class"] != "preemption") == case.classes
     assert len(set(re.findall(r"attempt (\d+) waits up to 120 s for \S+/published", console))) == case.waits
     assert all("waits up to" in warning for warning in re.findall(r"zrun: warning: .*", console))
+
+
+SESSION_CASES = {
+    "ddp": "ddp",
+    "ddp-persistent-workers": "ddp --workers 1 --persistent",
+    "fsdp2-workers": "fsdp2 --workers 1",
+    "accelerate-persistent-workers": "accelerate --workers 1 --persistent",
+}
+"""The arguments for scripts/seeded.py."""
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", SESSION_CASES)
+def test_a_seeded_session_ends_with_the_weights_of_the_unedited_script(sides, name):
+    """The bare job is undisturbed. The other is killed in the middle of its second epoch, and after its third."""
+    bare, zrun = sides
+    launcher = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+    for side, kills in [(bare, ""), (zrun, "9 18")]:
+        in_front = "[zrun --set checkpoint.every=9steps]"
+        side.start(f"OMP_NUM_THREADS=1 {in_front} {launcher} seeded.py {SESSION_CASES[name]} --kills {kills}")
+        assert side.finish() == 0, side.stream("stderr").decode()
+
+    console = zrun.stream("stderr").decode()
+    print(console)
+    assert sorted(bare.files()) == ["weights-0", "weights-1"]
+    assert zrun.files() == bare.files()
+    (verdict,) = zrun.verdicts()
+    assert [attempt["resumed_from"]["step"] for attempt in verdict["attempts"][1:]] == [9, 18]
+    assert verdict["resume_risks"] == []
+    assert "zrun: warning" not in console

@@ -63,6 +63,8 @@ COMMANDS = [
     Case("shell-script", "[zrun] bash stages.sh 3", "data.pt first.pt first.log second.pt ledger", TORCHRUN, status=3, jobs=2),
     Case("shell-script-twice", "[zrun] bash stages.sh 0", "first.pt second.pt ledger", TORCHRUN, drivers.twice, jobs=4),
     Case("lines-without-launcher", "[zrun] bash lines.sh", "data.pt prepared.log model-2.pt ledger", LONE_CHILD, status=7, jobs=2, marks=FRAMEWORK),
+    Case("sampling-lines", "[zrun] bash sampling.sh", "shard-0 shard-1 shard-launched-0 shard-launched-1", jobs=None,
+         random_files=("shard-0", "shard-1", "shard-launched-0", "shard-launched-1"), check=checks.drew_other_samples_in_each_line),
     Case("parallel-launches", "[zrun] bash parallel.sh", "left.pt right.pt left.log right.log", (allowed.RENDEZVOUS,), jobs=2),
     Case("tool", "[zrun] tuner train", "train.pt", LONE, drivers.with_tool),
     Case("tool-with-launcher", "[zrun] tuner launch", "tuned.pt", (*LONE, *TORCHRUN), drivers.with_tool, status=4),
@@ -87,6 +89,7 @@ LAUNCHERS = [
         Case(f"set-up-{kind}", f"OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 [zrun] torchrun --master-port PORT --nproc-per-node 2 set_up.py {kind}", "out/weights-1.pt", marks=FRAMEWORK)
         for kind in ("dataset", "equal")
     ),
+    Case("session-with-shared-draws", "[zrun] torchrun --nproc-per-node 2 seeded.py ddp", "weights-0 weights-1", TORCHRUN, check=checks.kept_its_replicas_equal),
     Case("torchrun-with-port", "[zrun] torchrun --master-port PORT member.py one", "one.pt"),
     Case("accelerate", "[zrun] accelerate launch --use_fsdp --num_processes 2 --main_process_port PORT loop.py", "model.pt", marks=FRAMEWORK),
     Case("accelerate-one-process", "[zrun] accelerate launch --mixed_precision bf16 loop.py", "model.pt", LONE_CHILD, marks=FRAMEWORK),
