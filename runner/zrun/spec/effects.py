@@ -13,7 +13,7 @@ from typing import Any
 from zrun.core.field_effects import ALWAYS, EFFECTS, EVERY_EPOCHS, RESUME_PATH
 from zrun.spec.field_types.block import Block
 from zrun.spec.fields import JOB
-from zrun.spec.job import JobSpec
+from zrun.spec.job import JobSpec, Keep
 
 
 def limited_entries(spec: JobSpec) -> list[str]:
@@ -30,6 +30,9 @@ def limited_entries(spec: JobSpec) -> list[str]:
     # Earlier releases wrote this value into the job.yaml of every run.
     if spec.chosen_rng == "derived":
         fields.remove("rng")
+    keep = spec.checkpoint.keep
+    if keep.every_explicit and keep.every_steps == Keep().every_steps:  # and this one too
+        fields.remove("checkpoint.keep.every")
     entries = [_entry_for(path, spec) for path in fields]
     return [entry for entry in entries if EFFECTS.get(entry, ALWAYS) is not ALWAYS]
 

@@ -364,9 +364,11 @@ KEEP: Final = Block(
         ),
         Field(
             "every",
-            or_word(STEPS, "off"),
-            "Also keep, for good, each checkpoint whose step is a multiple of this number. Without `Session`, the "
-            "default applies only if you set `last`.",
+            with_explicit_flag(or_word(STEPS, "off"), job.Keep().every_steps),
+            "Also keep each checkpoint whose step is a multiple of this number. If you set it, they stay for good. "
+            "Otherwise it is 1000 steps, and the oldest go when a save lacks room. Without `Session`, the default "
+            "applies only if you set `last`.",
+            ("every_steps", "every_explicit"),
         ),
     ),
 )

@@ -139,6 +139,13 @@ class Keep(_Data, frozen=True):
     last: int = 3
     every_steps: int | None = 1000
     last_explicit: bool = False
+    every_explicit: bool = False
+    """Also True for a run of 0.8.0 or earlier, which cannot tell. So only False is stored."""
+
+    @property
+    def has_default_every(self) -> bool:
+        """Whether nobody has asked for the milestones, so that they may make room for a save."""
+        return not self.every_explicit and self.every_steps == Keep().every_steps
 
 
 class Checkpoint(_Data, frozen=True):
@@ -398,12 +405,21 @@ def apply_observe(spec: JobSpec) -> JobSpec:
 
 def spec_from_dict(value: dict[str, Any]) -> JobSpec:
     """Load a serialized spec. Raises msgspec.ValidationError if it does not match this version's schema."""
-    spec = apply_observe(msgspec.convert(value, JobSpec))
+    spec = keep_milestones(apply_observe(msgspec.convert(value, JobSpec)), value)
     if spec.rng == "stream":
         spec = msgspec.structs.replace(spec, rng_explicit=True)
     if "seed" in value and "seed_explicit" not in value:  # stored by 0.1.0, which seeded every job
         return msgspec.structs.replace(spec, seed_explicit=True)
     return spec
+
+
+def keep_milestones(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
+    """Return `spec` for the run `stored`. If that run may have asked for its milestones, they stay for good."""
+    stored_keep = stored.get("checkpoint", {}).get("keep", {})
+    if not stored_keep.get("every_explicit", "every_steps" in stored_keep):
+        return spec
+    replace = msgspec.structs.replace
+    return replace(spec, checkpoint=replace(spec.checkpoint, keep=replace(spec.checkpoint.keep, every_explicit=True)))
 
 
 def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
@@ -428,6 +444,8 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
         del fields["torchrun"]["is_shell_line"]
     if spec.chosen_rng != "derived":  # `stream` is never a default, so it needs no flag
         del fields["rng_explicit"]
+    if spec.checkpoint.keep.every_explicit:
+        del fields["checkpoint"]["keep"]["every_explicit"]
     if spec.slurm.time_s is None:
         del fields["slurm"]["time_s"]
     if not spec.slurm.options:

@@ -33,6 +33,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         keep_last=keep.last,
         keep_explicit=keep.last_explicit,
         keep_every_steps=keep.every_steps,
+        keep_every_is_default=keep.has_default_every,
         fresh=plan.fresh,
         rollback_step=plan.rollback_step,
         quarantined=batches_among(plan.quarantined),

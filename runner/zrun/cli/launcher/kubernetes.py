@@ -27,6 +27,7 @@ from zrun.client.stored import read_spec, read_state
 from zrun.core import env
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
+from zrun.client.lookup import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
@@ -40,7 +41,7 @@ from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor.main import zrun
-from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.spec.job import JobSpec, keep_milestones, spec_to_dict
 from zrun.spec.write import to_yaml
 
 POLL_S: Final = 1.0
@@ -242,9 +243,10 @@ class Submitter:
 
     def _resume(self, run: RunFolder) -> None:
         check_checkpoints(self.spec.checkpoint, self.spec.name, run.job, fresh=self.fresh)
-        spec = spec_to_dict(self.spec)
+        resumed = keep_milestones(self.spec, read_json(run.spec_json))
+        spec = spec_to_dict(resumed)
         self.client.send_command(run.job, "resume", {"options": {"spec": spec}, "secrets": self._secrets()})
-        runs.write_job(run, spec, to_yaml(self.spec))
+        runs.write_job(run, spec, to_yaml(resumed))
         self.additions.write(run)
         console.say(f"zrun: {run.job}: resuming in {run.root}")
 

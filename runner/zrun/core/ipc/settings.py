@@ -65,6 +65,8 @@ class RankSettings:
     """The job comes from a command line, such as torchrun's, and not from a job file."""
     keep_explicit: bool = False
     """The job sets `keep_last`, which may equal the default."""
+    keep_every_is_default: bool = False
+    """Nobody has asked for the milestones of `keep_every_steps`, so they make room for a save that lacks it."""
     transient: list[str] = field(default_factory=list)
     """Attributes that are neither restored nor reported."""
     save_every_explicit: bool = False

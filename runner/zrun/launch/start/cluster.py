@@ -22,7 +22,7 @@ from zrun.launch.choice.decision import choose_run
 from zrun.launch.job_file import JobFile, JobFileRun
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
-from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
+from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
 
 if TYPE_CHECKING:
@@ -98,7 +98,8 @@ def _create_run(job_file: JobFile) -> RunFolder:
 def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) -> None:
     """Have the coordinator resume the run with the job file's current settings."""
     # A run that began with a seed stays seeded, or its random splits would change.
-    spec = keep_seeding(job_file.spec, read_json(folder.spec_json))
+    stored_spec = read_json(folder.spec_json)
+    spec = keep_milestones(keep_seeding(job_file.spec, stored_spec), stored_spec)
     check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)
     client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})

@@ -19,7 +19,7 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
 from zrun.launch.supervisor.start import request_resume, wait_for_end
-from zrun.spec.job import JobSpec, keep_seeding, spec_to_dict
+from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
 
 
 def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, choice: RunChoice) -> JobSpec:
@@ -30,7 +30,8 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     elif choice.is_submitted:  # this is inside a Slurm job, and the options were given when it was submitted
         rollback = _submitted_rollback(folder)
 
-    spec = keep_seeding(spec, read_json(folder.spec_json))
+    stored_spec = read_json(folder.spec_json)
+    spec = keep_milestones(keep_seeding(spec, stored_spec), stored_spec)
     spec = same_command.continue_attempts(spec, folder, choice)
     # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
     prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.was_killed_by_slurm else "")
