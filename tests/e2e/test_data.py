@@ -83,19 +83,25 @@ def test_a_bad_loss_rolls_back_and_skips_its_batch_which_can_be_listed_and_repla
 
 
 @pytest.mark.long
-def test_a_replay_has_the_seed_that_the_run_took_from_the_clock(make_job):
-    job = make_job("train.py", nproc=1)
+@pytest.mark.parametrize("extra", ["", "rng: derived\n"], ids=["default", "derived"])
+def test_a_replay_has_the_seed_that_the_run_took_from_the_clock(make_job, extra):
+    """The samples and their augmentation repeat in any case, and the step's own random numbers if they are derived."""
+    job = make_job("train.py", nproc=1, extra=extra)
     (job.folder / "train.py").write_text(
         "import torch\n"
         "from zrun.worker import Loader, Session\n"
         "torch.seed()\n"
-        "with Session(torch.nn.Linear(1, 1), data=Loader(torch.arange(64), global_batch=4)) as run:\n"
+        "class Noisy:\n"
+        "    def __len__(self): return 64\n"
+        "    def __getitem__(self, index): return index + torch.rand(())\n"
+        "with Session(torch.nn.Linear(1, 1), data=Loader(Noisy(), global_batch=4)) as run:\n"
         "    for batch in run.steps(2):\n"
         "        print(run.batch_id, batch.tolist(), torch.rand(()).item())\n"
     )
     assert job.run() == 0, job.story()
     (line,) = [line["msg"] for line in job.log_lines(1, 0) if line["msg"].startswith("e0-s000002")]
-    assert line in job.zrun("batches", "--replay", line.split()[0]).stdout
+    repeated = line if extra else line.rpartition(" ")[0]
+    assert repeated in job.zrun("batches", "--replay", line.split()[0]).stdout
 
 
 @pytest.mark.long
