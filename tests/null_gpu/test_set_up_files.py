@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 from tests.null_gpu import build
-from tests.null_gpu.conftest import BOTH_BACKENDS, incidents
+from tests.null_gpu.conftest import incidents
 from tests.support.e2e import takeover
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.cold, pytest.mark.timeout(600)]
@@ -13,8 +13,15 @@ folder = takeover.folder
 SCRIPT = Path(__file__).parents[1] / "transparency/scripts/set_up.py"
 
 
-@BOTH_BACKENDS
-@pytest.mark.parametrize(("kind", "classes"), [("folder", ["crash", "refusal"]), ("after-group", ["crash"])])
+@pytest.mark.parametrize(
+    ("torch_version", "kind", "classes"),
+    [
+        (build.NEWEST, "folder", ["crash", "refusal"]),
+        (build.OLD_BACKEND, "folder", ["crash", "refusal"]),
+        (build.OLD_BACKEND, "read-after-group", ["crash", "refusal"]),
+        (build.OLD_BACKEND, "after-group", ["crash"]),
+    ],
+)
 def test_only_a_change_before_the_group_of_rank_0_restarts_the_job(folder, null_gpu_env, torch_version, kind, classes):
     folder.write("train.py", SCRIPT.read_text())
     folder.env |= null_gpu_env(compute=True) | {"FAULTS": "kill", "SIDE_ROOT": str(folder.folder)}

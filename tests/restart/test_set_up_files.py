@@ -136,6 +136,20 @@ def test_a_rank_that_has_its_group_before_rank_0_still_finds_the_change(run):
     assert run.restarts(1, within_s=1)
 
 
+def test_such_a_rank_can_also_read_too_early_after_its_own_group(run):
+    run.form_group(1)
+    assert run.read_too_early()
+    run.restart()
+    run.form_group(1)
+    assert run.read(1, partial(run.write, "new")) == ("new", 0.5)
+
+
+def test_a_read_after_a_common_group_is_never_stale(run):
+    run.arrive(0)
+    run.form_group(1)
+    assert not run.read_too_early()
+
+
 def test_a_change_after_the_group_of_rank_0_proves_nothing(run):
     run.read(1)
     began = run.now

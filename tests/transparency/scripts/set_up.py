@@ -70,6 +70,8 @@ folder = "out"
 options = {}
 if KIND in ("folder", "node-folder"):
     folder = share(new_folder)
+elif KIND == "read-after-group" and RANK == 0:
+    share(new_folder)
 elif KIND == "port":
     options["store"] = dist.TCPStore("127.0.0.1", int(share(free_port)), SIZE, is_master=RANK == 0)
 elif KIND == "server":  # an old port raises at once
@@ -93,6 +95,8 @@ if not options:  # torchrun's store keeps the keys of an earlier start
     store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
     options["store"] = dist.PrefixStore(f"start-{START}", store)
 dist.init_process_group(BACKEND, rank=RANK, world_size=SIZE, **options)
+if KIND == "read-after-group":
+    folder = read()
 (ROOT / f"group-{START}-{RANK}").touch()
 if KIND == "after-group" and RANK == 0:
     FILE.write_text(f"start {START}")

@@ -58,7 +58,11 @@ class EarlierStarts:
     def is_new(self, modified_ns: int) -> bool:
         return modified_ns > self._began_ns and modified_ns not in self._changed_ns
 
-    def stale_readers(self, file: str) -> set[int]:
-        """Return the ranks whose read of the file has turned out to be stale in an earlier attempt."""
+    def must_wait(self, rank: int, file: str) -> bool:
+        """Whether a read of the file has turned out to be stale in an earlier attempt.
+
+        For rank 0, only its own read counts. It is usually the writer, and may read its file before it writes it.
+        """
         path_digest = set_ups.digest(file)
-        return {change.rank for change in self.changes if change.path_digest == path_digest}
+        readers = {change.rank for change in self.changes if change.path_digest == path_digest}
+        return 0 in readers if rank == 0 else bool(readers)

@@ -48,11 +48,14 @@ class SetUp:
     def __init__(self, rank: RankContext) -> None:
         self.guard = Guard("the check of the set-up's files", rank.warn)
         self._rank = rank
-        self._run = RunFolder(Path(env.get(env.RUN_DIR)))
         self._began_unix = time.time()
         # A rank that the script adds starts after rank 0's set-up.
         self._is_over = rank.world_size == 1 or bool(env.get(env.ADDED_RANK)) or not env.get(env.RUN_DIR)
         self._files: OldFiles | None = None
+
+    @property
+    def _run(self) -> RunFolder:
+        return RunFolder(Path(env.get(env.RUN_DIR)))  # it changes if srun's tasks join
 
     def begin(self) -> "OldFiles | None":
         """Call before the script. Returns None if no earlier start can have left a file."""
@@ -136,19 +139,17 @@ class OldFiles:
             return
         status = Path(name).stat()
         if not self._history.has_left(status):
-            if self._reads and self._history.is_new(status.st_mtime_ns):
+            if self._reads and not self._reads.has_arrived and self._history.is_new(status.st_mtime_ns):
                 self._reads.forget(os.path.realpath(name))
             return
         if (file := os.path.realpath(name)).startswith(self._ignored_folders):
             return
 
         with self._own_operations():
-            # Rank 0 is usually the writer, and may read its file before it writes it.
-            readers = self._history.stale_readers(file)
-            if readers and (self._rank.rank != 0 or 0 in readers):
+            if self._history.must_wait(self._rank.rank, file):
                 self._waiter.wait_for(file)
-            if self._history.has_left(Path(file).stat()):
-                self._reads.add(file)
+            if self._reads.has_room_for(file) and self._history.has_left(Path(file).stat()):
+                self._takes_reads = self._reads.add(file)
         if self._reads and self._checker is None:
             self._checker = threading.Thread(target=self._keep_checking, name="zrun-set-up-files", daemon=True)
             self._checker.start()
@@ -163,7 +164,6 @@ class OldFiles:
     # The script's progress
 
     def before_group(self) -> None:
-        self._takes_reads = False
         with self._own_operations():
             if self._rank.rank in (0, first_rank_on_node(self._rank)):
                 self._records.add(set_ups.arrived(self._rank.rank))
@@ -174,6 +174,8 @@ class OldFiles:
             if self._rank.rank == 0:
                 time.sleep(stale_reads.record_group(self._history, self._records))
             self._reads.check(is_thorough=True)
+            # A rank that is ahead of rank 0 may yet read too early.
+            self._takes_reads &= not self._reads.is_too_late()
 
     def after_step(self, _step: int) -> None:
         self._takes_reads = False

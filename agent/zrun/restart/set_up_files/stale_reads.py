@@ -50,19 +50,28 @@ class StaleReads:
         self._records = records
         self._lock = threading.RLock()
         self._reads: dict[str, _OldRead] = {}
-        self._has_arrived = False
+        self.has_arrived = False
+        """This rank has called `init_process_group`."""
 
     def __bool__(self) -> bool:
         return bool(self._reads)
 
-    def add(self, file: str) -> None:
-        """Note that the script is about to read an old file."""
+    def has_room_for(self, file: str) -> bool:
+        return file not in self._reads and len(self._reads) < _MOST_FILES
+
+    def add(self, file: str) -> bool:
+        """Note that the script is about to read an old file. Return False if it `is_too_late` for that."""
         with self._lock:
-            if file in self._reads or len(self._reads) >= _MOST_FILES or (version := read_version(file)) is None:
-                return
-            self._records.add_read(file, version.content)
-            if set_ups.GROUP not in self._records.names():
+            if (version := read_version(file)) is not None:
+                self._records.add_read(file, version.content)
+                if self.is_too_late():  # after the record, so that rank 0 is otherwise sure to find that
+                    return False
                 self._reads[file] = _OldRead(version.content, version, time.monotonic())
+        return True
+
+    def is_too_late(self) -> bool:
+        """Whether rank 0 may have its group, so that no read from now on can be stale."""
+        return (set_ups.arrived(0) if self.has_arrived else set_ups.GROUP) in self._records.names()
 
     def forget(self, file: str) -> None:
         """The script knows of the file's change, because it makes that itself, or reads the new version."""
@@ -78,7 +87,7 @@ class StaleReads:
                 # Rank 0 may have changed a file in a way that no audit event shows, as through a child process.
                 for file in self._find_changed(self._records.names(), is_thorough=True):
                     self.forget(file)
-            self._has_arrived = True
+            self.has_arrived = True
         self.check(is_thorough=True)
 
     def stop(self) -> None:
@@ -88,13 +97,13 @@ class StaleReads:
     def after_step(self) -> None:
         """Look once more, and give up if rank 0's record of its group is not to be expected."""
         self.check()
-        if self._reads and not (self._has_arrived and set_ups.STARTED in self._records.names()):
+        if self._reads and not (self.has_arrived and set_ups.STARTED in self._records.names()):
             self.stop()
 
     def after_error(self) -> None:
         """Let rank 0 finish its set-up. With an old port, every attempt might fail before the proof."""
         deadline = time.monotonic() + _AFTER_ERROR_S
-        self._has_arrived = True
+        self.has_arrived = True
         while self._reads and time.monotonic() < deadline:
             is_last_look = set_ups.arrived(0) in self._records.names()
             self.check(is_thorough=True)
@@ -107,7 +116,7 @@ class StaleReads:
         """End the attempt if a read is stale. Without `is_thorough`, a file's old modification time is trusted."""
         with self._lock:
             # A job that never forms a group has no set-up that could end, and its files may change at any time.
-            may_judge = self._has_arrived or (self._history.has_had_group and self._rank.rank != 0)
+            may_judge = self.has_arrived or (self._history.has_had_group and self._rank.rank != 0)
             if not self._reads or not may_judge:
                 return
             names = self._records.names()
@@ -118,7 +127,7 @@ class StaleReads:
             if set_ups.GROUP in names:
                 self._reads = {file: self._reads[file] for file in changed}
             # Until rank 0 arrives, it may publish more. But with an old port, this rank may never arrive itself.
-            is_settled = self._has_arrived and set_ups.arrived(0) in names
+            is_settled = self.has_arrived and set_ups.arrived(0) in names
             if any(is_settled or time.monotonic() - self._reads[file].latest_since >= _REREAD_S for file in changed):
                 self._handle(changed)
 
@@ -145,11 +154,9 @@ class StaleReads:
         rank = self._rank
         newly_proved = []
         for file in files:
-            readers = self._history.stale_readers(file)
-            is_known = rank.rank in readers if rank.rank == 0 else bool(readers)
             modified_ns = self._reads[file].latest.modified_ns
             change = set_ups.Change(rank.attempt, rank.rank, set_ups.digest(file), modified_ns)
-            if set_ups.record_change(self._history.run, change) and not is_known:
+            if set_ups.record_change(self._history.run, change) and not self._history.must_wait(rank.rank, file):
                 newly_proved.append(file)
 
         last_attempts = set(range(rank.attempt - _MOST_RESTARTS_IN_A_ROW, rank.attempt))
