@@ -185,8 +185,8 @@ def test_plain_scripts_below_a_shell_script_restart_together(submit):
     batch.until("steps", lambda: 8 in batch.steps())
     batch.kill_rank(1)
 
-    assert causes(batch.finish().job.verdict) == [("crash", 1), ("refusal", None)]
-    assert (len(batch.starts(1)), batch.steps().count(1)) == (3, 1)
+    assert causes(batch.finish().job.verdict) == [("crash", 1)]
+    assert (len(batch.starts(1)), batch.steps().count(1)) == (2, 1)
     assert batch.results() == submit("bash bind.sh bash train.sh", 1, 2).finish().results()
 
 
@@ -258,8 +258,8 @@ def test_torchruns_restarted_ranks_wait_for_the_newly_published_file(submit):
     batch.until("steps", lambda: 8 in batch.steps())
     batch.kill_rank(1)
 
-    assert causes(batch.finish().job.verdict) == [("crash", 1)]
-    assert (len(batch.starts(1)), batch.steps().count(1)) == (2, 1)
+    assert causes(batch.finish().job.verdict) == [("crash", 1), ("refusal", None)]
+    assert (len(batch.starts(1)), batch.steps().count(1)) == (3, 1)
 
 
 def test_a_set_up_that_cannot_run_twice_runs_once(submit):
