@@ -22,12 +22,11 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.http import Client
-from zrun.client.lookup import Target, token_from_env
+from zrun.client.lookup import Target, read_json, token_from_env
 from zrun.client.stored import read_spec, read_state
 from zrun.core import env
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
-from zrun.client.lookup import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
