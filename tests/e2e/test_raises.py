@@ -1,4 +1,4 @@
-"""A rank raises: its words come before its cleanup, everybody is ended at once, and each log says whose fault it was."""
+"""A rank raises: its words come before its cleanup, no idle cleanup holds the job up for long, and each log says whose fault it was."""
 
 import gzip
 import json
@@ -44,7 +44,7 @@ def ended_by(make_job: MakeJob, kind: str, peer: str = "all_reduce", **more: Any
     return job, incident
 
 
-def told_at_once(make_job: MakeJob, kind: str, peer: str) -> None:
+def told_at_once(make_job: MakeJob, kind: str, peer: str, idle_s: float = 0.0) -> Any:
     job, incident = ended_by(make_job, kind, peer)
     assert (incident["class"], incident["exception"], incident["step"]) == ("crash", "ValueError", 3), job.story()
     assert incident["where"] == f"{SCRIPT}:{line_of('raise ValueError', kind)}"
@@ -53,18 +53,21 @@ def told_at_once(make_job: MakeJob, kind: str, peer: str) -> None:
         text, at = last_word(job, rank)
         assert "ended by zrun" in text
         assert "rank 1: ValueError: bad sample 7" in text, "whose fault it was"
-        assert at - raised < SOON_S, "whatever the cleanup and the other rank are doing"
+        assert idle_s <= at - raised < idle_s + SOON_S, "whatever the other rank is doing"
+    return job
 
 
 @pytest.mark.long
-def test_nobody_waits_for_the_cleanup_of_a_rank_whose_exception_leaves_the_script(make_job: MakeJob) -> None:
-    told_at_once(make_job, "slow_finally", "sleep")
+@pytest.mark.parametrize(("kind", "peer"), [("slow_finally", "sleep"), ("slow_exit", "all_reduce")])
+def test_an_idle_block_is_ended_after_30_s(make_job: MakeJob, kind: str, peer: str) -> None:
+    job = told_at_once(make_job, kind, peer, idle_s=30.0)
+    assert "zrun ended the script's cleanup on rank 1: it had been idle for 30 s" in job.output()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["slow_exit", "slow_atexit", "lingering_thread"])
+@pytest.mark.parametrize("kind", ["slow_atexit", "lingering_thread"])
 @pytest.mark.parametrize("peer", ["sleep", "all_reduce"])
-def test_nobody_waits_for_any_kind_of_cleanup(make_job: MakeJob, kind: str, peer: str) -> None:
+def test_nobody_waits_for_an_idle_exit(make_job: MakeJob, kind: str, peer: str) -> None:
     told_at_once(make_job, kind, peer)
 
 

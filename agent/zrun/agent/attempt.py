@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
+from zrun.agent.decisions.events import WorkMeasured
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.host.health import full_disks
 from zrun.agent.host.oom import MemoryWatch
@@ -21,6 +22,7 @@ from zrun.agent.logs.collector import STREAMS, AttemptLogs, cap_per_rank
 from zrun.agent.logs.leftovers import remove_raw_files
 from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor import stacks as monitor_stacks
+from zrun.agent.monitor.cleanup_work import CleanupWork
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
 from zrun.agent.monitor.growth import GrowthMonitor
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
@@ -85,6 +87,7 @@ class Attempt:
         self.logs = AttemptLogs(paths, ranks, cap_bytes, warn, redactor, steps=steps, storage=storage.thread)
         self._storage = storage
         self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.output_dirs)
+        self._cleanup_work = CleanupWork()
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
 
         self.oom_watch = MemoryWatch(time.time())
@@ -195,6 +198,10 @@ class Attempt:
         self.oom_watch.sample(pids, time.time())
         self.stack_sampler.resample_suspects(living)
         self.stack_sampler.watch_start(living, has_spawned_group=bool(self.reported_group))
+
+    def measure_cleanup(self, living: Sequence[WorkerRecord]) -> WorkMeasured | None:
+        """Return what these ranks have done lately, if a measurement is due."""
+        return self._cleanup_work.measure(living, self.reported_heartbeats.activity, time.monotonic())
 
     def read_events(self, rank: int) -> list[RankEvent]:
         """Return the rank's new events, with node-level facts added to error reports."""

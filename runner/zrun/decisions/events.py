@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from zrun.decisions.policy import Policy
+from zrun.wire.blocks import NO_BLOCKS, BlockStatus
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss
 from zrun.wire.report import CommonAnswer, Doing, MemoryCopy, Persisted, Protection, ScriptSave
@@ -110,6 +111,10 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """The container's memory limit in bytes, if its use is near that and an OOM kill would take the agent too."""
     host: str = ""
     """Slurm's name for the machine, which several nodes may share."""
+    blocks: BlockStatus = NO_BLOCKS
+    """What its ranks do in the script's own cleanup."""
+    cleanup_cut: str = ""
+    """The warning, if its agent has ended that cleanup in `attempt`."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):

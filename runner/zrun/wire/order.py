@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from zrun.core import env
+from zrun.wire.blocks import BlockStatus
 from zrun.wire.node_check import PairCheck
 from zrun.wire.profile import ProfileRequest
 
@@ -142,13 +143,15 @@ class Ending(msgspec.Struct, frozen=True):
     why: str
     """The failure or request that caused this; written to each surviving rank's log."""
     keep: bool = False
-    """Ranks may first finish a snapshot, because another attempt may follow this failure."""
+    """Ranks may first finish a snapshot and the script's cleanup, because another attempt may follow this failure."""
     signal: str = "TERM"
     """The signal that zrun has received, without `SIG`. The ranks get it in place of SIGTERM."""
     signalled: bool = False
     """A signal or a preemption has caused the ending, and not a request such as `zrun stop`."""
     hold_s: float = 0.0
     """How long `signal` is held back from ranks that cannot stop at a common step."""
+    save_s: float = 0.0
+    """For a stop that was requested after a fault: how long the kill waits for a save in the script's cleanup."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):
@@ -201,6 +204,8 @@ class JobOrder(msgspec.Struct, frozen=True):
     """For a node that is leaving: the job is ending, and may yet need the node's part of a snapshot."""
     persist_early: bool = False
     """With `ending`: write the newest snapshot to disk without waiting for the ranks to save or to exit."""
+    blocks: BlockStatus | None = None
+    """With `ending`: what all nodes report of the script's cleanup, if anything, and unless the stop is immediate."""
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""

@@ -21,6 +21,7 @@ import msgspec
 
 from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.time_account import LoaderInfo
+from zrun.wire.blocks import NO_BLOCKS, BlockStatus
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss, ChartData
 from zrun.wire.node_check import CheckOutcome
@@ -337,6 +338,11 @@ class JobReport(msgspec.Struct, frozen=True):
     """rank -> its position in zrun's own exchanges, while it stands still."""
     previous_collectives: dict[str, list[list[int]]] = {}
     """Like `standings`, with the collective before the newest in each group."""
+
+    # The script's own cleanup
+    blocks: BlockStatus = NO_BLOCKS
+    cleanup_cut: str = ""
+    """The warning, if the agent has ended that cleanup in `attempt`."""
 
 
 class GpuReading(msgspec.Struct, frozen=True, array_like=True):

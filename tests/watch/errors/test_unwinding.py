@@ -1,5 +1,6 @@
 """Predicting, during cleanup, whether an exception will end the script."""
 
+import contextlib
 import sys
 import threading
 
@@ -453,6 +454,17 @@ def test_an_exception_in_an_except_clause_is_caught_wherever_that_is() -> None:
     except ValueError as error:
         found.append(unwinding.predict_outcome(error, threading.get_ident(), calls_the_script.__code__))
     assert found == [unwinding.Outcome.CAUGHT]
+
+
+def test_a_finally_block_is_no_except_clause_even_if_the_exception_is_caught_later():
+    found = []
+    with contextlib.suppress(ValueError):
+        try:
+            int("x")
+        finally:
+            error = unwinding.in_flight(threading.get_ident())
+            found.append(unwinding.predict_outcome(error, threading.get_ident(), calls_the_script.__code__))
+    assert found == [unwinding.Outcome.OPEN]
 
 
 def test_an_exception_outside_the_script_is_not_sure_to_leave_it() -> None:

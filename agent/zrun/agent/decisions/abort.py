@@ -19,7 +19,9 @@ def drive_abort(state: NodeState, ending: Ending | None) -> None:
     record = state.record
     # `keep` marks a kill after a fault, which another attempt may follow.
     after_fault = ending is not None and ending.how == End.KILL and ending.keep
-    if after_fault and record.abort_until is None and not record.is_kill_pending and _has_communicators(state):
+    if not after_fault or record.block_watch.holds_kill:  # the abort would park a script in the middle of its cleanup
+        return
+    if record.abort_until is None and not record.is_kill_pending and _has_communicators(state):
         record.abort_until = state.now + ABORT_S
         state.pending_actions.append(
             AbortCommunicators([worker.rank for worker in record.living_workers], "the attempt has failed")

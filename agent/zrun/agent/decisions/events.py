@@ -173,6 +173,16 @@ class HeartbeatsRead:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkMeasured:
+    """The pids of the ranks that have shown each kind of work since the last such event, with their descendants."""
+
+    computing: frozenset[int] = frozenset()
+    moving_data: frozenset[int] = frozenset()
+    writing: frozenset[int] = frozenset()
+    """These have written files or uploaded as a save does, or were blocked in a file system."""
+
+
+@dataclass(frozen=True, slots=True)
 class MemberJoined:
     """A process has joined a process group that the script has started, as with mp.spawn. It is now a *member*."""
 
@@ -335,6 +345,7 @@ NodeEvent = (
     | RankExited
     | TorchrunExited
     | HeartbeatsRead
+    | WorkMeasured
     | RankEventRead
     | Signalled
     | CollectEnded

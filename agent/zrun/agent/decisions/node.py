@@ -21,7 +21,7 @@ from zrun.agent.decisions import events as e
 from zrun.agent.decisions.actions import EnsureShim, LogSpareFailure, NodeAction, Release, SignalRanks
 from zrun.agent.decisions.attempt import diagnostics
 from zrun.agent.decisions.attempt.rank_events import apply_rank_event
-from zrun.agent.decisions.exits import group_failures, last_writes, lingering, premature
+from zrun.agent.decisions.exits import blocks, group_failures, last_writes, lingering, premature
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -113,6 +113,8 @@ class NodeMachine:
                 state.record.rank_exited(event, state.now)
             case e.HeartbeatsRead(heartbeats):
                 self._heartbeats_read(heartbeats)
+            case e.WorkMeasured():
+                blocks.record_work(state, event)
             case e.RankEventRead(rank, note):
                 apply_rank_event(state.record, rank, note, state.now)
 
@@ -219,12 +221,15 @@ class NodeMachine:
     def _drive_ending(self) -> None:
         """End the ranks if that is wanted, once they have done what they are still needed for.
 
-        After a crash, the coordinator orders a kill. The other ranks may first give their stacks, finish a snapshot and
-        abort their communicators. The shim is then told to kill them, and its CleanupFinished leads to IDLE.
+        After a crash, the coordinator orders a kill. The other ranks may first give their stacks, finish a snapshot,
+        run the script's cleanup and abort their communicators. The shim is then told to kill them, and its
+        CleanupFinished leads to IDLE.
         """
         state = self.state
         ending = stop.wanted_ending(state)
         fault_snapshot.drive_snapshot(state, ending)
+        blocks.drive_blocks(state, ending)
+        last_writes.drive_last_writes(state, ending)
         abort.drive_abort(state, ending)
         background.drive_hurry(state, ending)  # after a fault, the standbys may import at full speed
         if ending is None:
@@ -242,6 +247,7 @@ class NodeMachine:
         return (
             bool(state.collecting_incident)
             or fault_snapshot.is_pending(state)
+            or state.record.block_watch.holds_kill
             or abort.abort_deadline(state) is not None
             or last_writes.cleanup_deadline(state, ending) is not None
         )
@@ -294,6 +300,7 @@ class NodeMachine:
         waits = (
             lingering.linger_at(state),  # for processes that outlive their script
             last_writes.cleanup_deadline(state, stop.wanted_ending(state)),  # for ranks that complete their files
+            blocks.block_deadline(state),
             fault_snapshot.snapshot_deadline(state),
             abort.abort_deadline(state),
             snapshots.early_write_at(state),

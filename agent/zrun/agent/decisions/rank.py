@@ -4,6 +4,7 @@ A `RankEvent` is a dict that the rank has written for its agent, such as an erro
 in the rank, which writes regular heartbeats.
 """
 
+import math
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -59,6 +60,8 @@ class WorkerRecord:
     """When the error in flight was first reported as certain to be uncaught."""
     is_in_except_clause: bool = False
     """Whether the error in flight is in an except clause, from which the script may continue."""
+    has_begun_leaving: bool = False
+    """Like `known_uncaught_at`, but it stays set while the cleanup code raises and handles errors of its own."""
     collectives_at_error: int | None = None
     """Collectives completed when the error in flight was first seen; None until the next heartbeat is read."""
     caught_error: RankEvent | None = None
@@ -92,6 +95,16 @@ class WorkerRecord:
     """When it had its state and could begin its first step."""
     restore_s: float | None = None
     """How long it took to restore the state."""
+
+    # Its work while the attempt ends (exits/blocks.py)
+    block_since: float | None = None
+    awaits_since: float | None = None
+    """Since when it has been waiting for other ranks."""
+    computed_at: float = -math.inf
+    moved_data_at: float = -math.inf
+    wrote_at: float = -math.inf
+    measured_from_step: int | None = None
+    """The step that it had completed when these measurements began."""
 
     # The end of its script, which comes before the exit of its process
     script_finished_unix: float | None = None
@@ -207,6 +220,7 @@ class WorkerRecord:
     def mark_error_caught(self) -> None:
         self.caught_error = self.in_flight_error
         self.in_flight_error = None
+        self.has_begun_leaving = False
         self.known_uncaught_at = None
         self.is_in_except_clause = False
 
@@ -228,6 +242,20 @@ class WorkerRecord:
             if collectives_since_error > _MAX_CLEANUP_COLLECTIVES:
                 return None
         return self.if_current_step(self.in_flight_error)
+
+    @property
+    def is_in_block(self) -> bool:
+        """Whether the script's cleanup code is running for an exception, and is going to pass that on."""
+        if not self.alive or self.raised_at is not None or self.in_flight_error is None:
+            return False
+        return self.has_begun_leaving or (not self.is_in_except_clause and self.current_in_flight_error() is not None)
+
+    @property
+    def trains_on(self) -> bool:
+        """Whether it has completed more than the step in progress since its attempt began to end."""
+        if self.heartbeat is None or self.measured_from_step is None:
+            return False
+        return self.heartbeat.completed_step > self.measured_from_step + 1
 
     @property
     def fatal_error(self) -> RankEvent | None:

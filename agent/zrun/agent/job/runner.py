@@ -20,6 +20,7 @@ from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions import pace
 from zrun.agent.decisions.events import SpecChanged
+from zrun.agent.decisions.exits import blocks
 from zrun.agent.decisions.node import NodeMachine
 from zrun.agent.decisions.snapshots import is_persisting
 from zrun.agent.host.hardware import HardwareMonitor
@@ -198,6 +199,8 @@ class JobRunner(Job):
         for rank in attempt.ranks:
             self.read_events(rank)
         self.feed(e.HeartbeatsRead(heartbeats))
+        if (work := attempt.measure_cleanup(blocks.ranks_to_measure(state))) is not None:
+            self.feed(work)
 
         # A subprocess of the script, such as `pkill`, may explain the death of a rank that the script has started.
         added_ranks.follow_commands(self)
@@ -359,6 +362,7 @@ class JobRunner(Job):
 
             case a.Release(why):
                 self.log.info("released", why=why)
+                self.storage.settle_rescue_save(self.machine.state.record.attempt)
                 self.released = True
             case a.LogTransition(previous, current, attempt):
                 self.log.info("state changed", attempt=attempt, previous=previous, state=current)
@@ -375,6 +379,9 @@ class JobRunner(Job):
         if current in {Doing.IDLE, Doing.FINISHED}:
             # If zrun has renamed the script's output folder for this attempt, undo that.
             self.storage.put_output_back(attempt)
+        # With several nodes, another's ranks may still be saving, so this waits for the job's release.
+        if current is Doing.IDLE and (plan := self.machine.state.record.plan) is not None and plan.nnodes == 1:
+            self.storage.settle_rescue_save(attempt)
         if current is Doing.FINISHED:
             self._store_final_report()
 

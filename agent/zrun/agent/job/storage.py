@@ -17,7 +17,7 @@ from zrun.core.host.private_files import make_folder, make_unversioned_folder, w
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.run_dir import RunFolder
 from zrun.formats import requeue_hold
-from zrun.formats.script_saves import output_folders
+from zrun.formats.script_saves import output_folders, rescue_files
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.wire.order import JobConfig
 
@@ -77,6 +77,17 @@ class JobStorage(RunStorage):
         This cannot be left to the next attempt, because there might be none. The ranks log such renames in a Ledger.
         """
         self.post(partial(output_folders.put_back_all, Ledger(self.node_dir, attempt, rank=0)))
+
+    def settle_rescue_save(self, attempt: int) -> None:
+        """Undo an incomplete save of the script's cleanup, once the ranks have gone on all nodes.
+
+        A next attempt would do that too, but there might be none.
+        """
+        ledger = Ledger(self.node_dir, attempt, rank=0)
+        with contextlib.suppress(OSError):
+            settled = self.thread.post(lambda: rescue_files.settle(ledger.read()))
+            if settled.done() and (undone := settled.result()) is not None:
+                self._warn(f"rank 0: {undone.warning}")  # as the next attempt words it, so that it is shown once
 
     def hold_requeue(self, now: float, interval_s: float) -> None:
         """Ask that the Slurm job not be requeued while a snapshot is only in this node's memory.

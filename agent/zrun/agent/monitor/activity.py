@@ -79,6 +79,9 @@ class Activity:
             moved_bytes += after.file_bytes - before.file_bytes
         return moved_bytes >= LEAST_BYTES_PER_S * (now - before.at)
 
+    def printed_bytes(self, rank: int) -> int:
+        return sum(size for size, _ in _sizes_and_mtimes(self.output_files.get(rank, [])))
+
     def _sockets(self, family: Sequence[int], now: float) -> dict[int, int]:
         """Return each TCP socket's bytes. Those to torch's store are left out: NCCL polls it during a hang too."""
         # The ranks of one report have the same `now`, and share one reading of the kernel's table.

@@ -74,7 +74,7 @@ class ProcessSample:
             descendants = procfs.descendants(worker.pid, rank_pids)
             family = [worker.pid, *descendants]
             self.io = sum(_io_bytes(pid) for pid in family)
-            self.cpu_s = sum(_cpu_s(pid) for pid in family)
+            self.cpu_s = sum(cpu_s(pid) for pid in family)
 
             is_stalled = still_s >= STILL_S
             self.has_moved_data = is_stalled and activity.poll_data_moved(worker.rank, family, self.io, still_s, now)
@@ -94,7 +94,7 @@ class ProcessSample:
         return self.cpu, self.busy_io and worker.alive
 
 
-def _cpu_s(pid: int) -> float:
+def cpu_s(pid: int) -> float:
     """Return CPU time including reaped children, so that a tree's total does not drop when one exits."""
     stat = procfs.read_stat(pid)
     return stat.cpu_s + stat.reaped_cpu_s if stat else 0.0

@@ -13,5 +13,6 @@ the files that the ranks write between two steps.
     resumption/                 decides whether the script has then resumed
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
     extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py
+    rescue_saves.py             keeps the checkpoint that a save in the script's cleanup replaces
     scratch_folders.py          hides such a save while it is written or deleted
 """

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.formats.script_saves import history, kept_files
+from zrun.formats.script_saves import history, kept_files, rescue_files
 from zrun.formats.script_saves.ledger import Entry
 
 HELD: Final = "held"
@@ -65,8 +65,10 @@ def _replace_unfinished_save(place: Path, path: Path, say: Callable[[str], objec
 
 def without_undone(entries: list[Entry]) -> list[Entry]:
     """Drop the ledger's file operations that zrun has undone, since the earlier files are back."""
-    # zrun undoes operations in two cases: after a restarted script's set-up, and after a forced save that has failed.
+    # zrun undoes operations after a restarted script's set-up, and after a rescue save or a forced one that has failed.
     entries = history.without_put_back(entries)
+    undone_rescues = [entry for entry in entries if entry["event"] == rescue_files.UNDONE]
+    entries = rescue_files.without_undone(entries, undone_rescues)
     failed_saves = _failed_saves(entries)
     return [entry for entry in entries if entry["event"] not in _OPERATIONS or _save_of(entry) not in failed_saves]
 

@@ -16,7 +16,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import held_files
+from zrun.restart.script_saves import held_files, rescue_saves
 from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
@@ -62,6 +62,8 @@ class Tracker:
         self.guard = Guard("checkpoint tracking", rank.warn)
         self.entries = held_files.without_undone(ledger.read_earlier_attempts())
         """The ledger's entries of the earlier attempts, without the file operations that zrun has undone since."""
+        with Guard("the check of the save in the script's cleanup", rank.warn):
+            self.entries = rescue_saves.settle_earlier_rescue(rank, ledger, self.entries)
         self.earlier_files = history.existing_saved_files(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
         self._backups = Backups(rank, run_dir / kept_files.STORE)
@@ -118,6 +120,7 @@ class Tracker:
             self.appends.on_event,
             self._uncounted_saves.on_event,
             operations.on_event,
+            rescue_saves.RescueGuard(rank, ledger, self.recorder).on_event,
         ]
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
         rank.join_listeners.append(partial(self._follow_join, evidence))

@@ -180,6 +180,11 @@ def has_origin(error: BaseException) -> bool:
     return hasattr(exception_chain(error)[0], _RAISED_IN)
 
 
+def collective_at_origin(error: BaseException) -> str | None:
+    collective: str | None = getattr(exception_chain(error)[0], _RAISED_IN, {}).get("collective")
+    return collective
+
+
 def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     """Send an error report: `final` once the exception has left the script, and preliminary while it unwinds."""
     rank.reported_error_serial = serial_of(error)

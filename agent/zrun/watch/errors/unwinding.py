@@ -1,6 +1,6 @@
 """Determines, from another thread, whether an exception that is still unwinding is certain to end the script.
 
-A rank that raises may spend minutes in `finally`, and ending the attempt early is right only if nothing will catch the
+A rank that raises may spend minutes in `finally`, and failing the attempt early is right only if nothing will catch the
 exception. Say that `main` calls `train`, whose `finally` block is now running `upload`:
 
     upload    is skipped, because the exception does not pass through it
@@ -96,7 +96,9 @@ def _analyze_stack(error: BaseException, innermost: FrameType | None, script: Co
 
     propagation = _analyze_handler(frame, called, error)
     if propagation is Propagation.MAY_BE_CAUGHT:
-        return Outcome.CAUGHT
+        # A `finally` block stays cleanup code, even if a `try` or `with` around it may catch the exception later.
+        is_cleanup = frame.f_code is not _CONTEXTMANAGER_EXIT and _analysis(frame, error).raises_again(frame.f_lasti)
+        return Outcome.OPEN if is_cleanup else Outcome.CAUGHT
     return _follow_through_callers(frame, error, propagation, script)
 
 

@@ -6,14 +6,17 @@ holds the GIL only briefly and never modifies the script's state.
 
 import contextlib
 import select
+import sys
 import threading
 import time
+import traceback
 from types import CodeType
 from typing import Final
 
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.debugger import DEBUGGER_PHASE
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors import report, unwinding
 from zrun.watch.errors.unwinding import Outcome
 from zrun.watch.guard import Guard
@@ -26,6 +29,8 @@ _EVERY_S: Final = 0.05
 _JOIN_TIMEOUT_S: Final = 1.0
 _RECHECK_S: Final = 0.02
 """The delay before a new exception is checked again. Most are handled by then."""
+_WAITING_MODULES: Final = ("torch.distributed.distributed_c10d", "torch.distributed._functional_collectives")
+"""These have torch's collectives, and `destroy_process_group`."""
 
 
 class Watcher:
@@ -124,6 +129,22 @@ class Watcher:
             self._report_outcome(error, serial)
         elif self._rank.reported_error_serial and not self._rank.has_script_ended:
             self._withdraw_report()
+
+        if error is not None and self._awaits_peers(error):
+            self._rank.raise_flag(Flag.AWAITS_PEERS)
+        elif self._rank.has_flag(Flag.AWAITS_PEERS):
+            self._rank.lower_flag(Flag.AWAITS_PEERS)
+
+    def _awaits_peers(self, error: BaseException) -> bool:
+        """Whether the code that runs for `error` is waiting for other ranks."""
+        heartbeat = self._rank.heartbeat
+        pending = heartbeat.current_collective_name() if heartbeat is not None else None
+        # One that was pending at the error may stay so for ever, although nothing waits for it.
+        if pending is not None and pending != report.collective_at_origin(error):
+            return True
+        innermost = sys._current_frames().get(self._main_thread_id)  # noqa: SLF001 - documented
+        frames = traceback.walk_stack(innermost) if innermost is not None else ()
+        return any(frame.f_globals.get("__name__") in _WAITING_MODULES for frame, _ in frames)
 
     def _is_reportable(self, error: BaseException) -> bool:
         if self._rank.has_script_ended:  # the main thread sends the final report itself

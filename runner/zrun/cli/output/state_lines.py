@@ -22,6 +22,9 @@ SLOW_STAGE_S: Final = 5.0
 """A stage between the cause of a recovery and the resume is shown only once it has lasted this long."""
 
 _AWAITING_EXITS_TEXT: Final = "waiting for the workers"
+_CLEANUP_TEXT: Final = "the script's cleanup"
+_CLEANUP_DELAY_S: Final = 1.0
+"""The script's cleanup may last for minutes, so the error is not held back for longer than this while it runs."""
 _RESUME: Final = re.compile(r"attempt (?P<attempt>\d+) (?:resumed|began) at ")
 _ORDINARY_STATES: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
@@ -118,7 +121,7 @@ class StateLines:
         began = now if self._cause_incomplete_since is None else self._cause_incomplete_since
         is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_source_line(status, incident)
         self._cause_incomplete_since = began if is_incomplete else None
-        if is_incomplete and now - began < SLOW_STAGE_S:
+        if is_incomplete and now - began < (_CLEANUP_DELAY_S if _CLEANUP_TEXT in reason else SLOW_STAGE_S):
             return
 
         previous_state, previous_reason = self._last_handled_stage

@@ -112,6 +112,8 @@ def _node_heard_event(job: str, node_entry: NodeEntry, report: JobReport, device
         hardware_problem=node_entry.vitals.hardware_problem[:300],
         near_memory_limit=node_entry.vitals.near_memory_limit,
         unwatched=report.unwatched,
+        blocks=report.blocks,
+        cleanup_cut=report.cleanup_cut[:300],
         appended=tuple(path[:1000] for path in report.appended[:MAX_FILES]),
         snapshot=report.snapshot,
         persisted=report.persisted,

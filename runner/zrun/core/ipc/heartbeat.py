@@ -245,6 +245,8 @@ class Flag(IntFlag):
     """The rank has left its work to child processes or to another program. Unlike REPLACED, it stays raised."""
     EXIT_HANDLERS_DONE = 1 << 17
     """Only Python's teardown remains. Not raised if the script survives a SIGTERM, or has a file open for writing."""
+    AWAITS_PEERS = 1 << 18
+    """With an exception in flight, the script waits for other ranks: in a collective, or to destroy its group."""
     AWAITS_CHILDREN = 1 << 20
     """The script is blocked until one of its own ranks ends, or a process that has started one."""
     WARNED = 1 << 24

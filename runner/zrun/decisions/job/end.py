@@ -67,7 +67,8 @@ def advance_ending(context: EventContext) -> None:
 
     active_nodes = describe_active_nodes(job)
     if active_nodes:
-        context.set_reason(f"{incident.headline}; waiting for the workers on {', '.join(active_nodes)} to exit")
+        awaited = "finish the script's cleanup" if attempt.blocks.in_block else "exit"
+        context.set_reason(f"{incident.headline}; waiting for the workers on {', '.join(active_nodes)} to {awaited}")
         return
 
     if unhealthy_members(job):  # a health report may have arrived after the last failure

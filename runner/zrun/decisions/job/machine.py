@@ -336,7 +336,7 @@ def _handle_timer(context: EventContext, name: str) -> None:
     elif name in {persist.DEADLINE, persist.WRITER_ABSENT}:
         persist.handle_timer(context, name)
     elif name == end.STOP:
-        faults.force_stop(context, "the grace period expired")
+        stop.handle_grace_expired(context)
 
 
 def _advance(context: EventContext) -> None:

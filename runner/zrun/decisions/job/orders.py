@@ -29,6 +29,7 @@ from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.spec.job import STOP_GRACE_S
+from zrun.wire.blocks import NO_BLOCKS, BlockStatus
 from zrun.wire.order import End, Ending, JobOrder
 from zrun.wire.report import Doing
 
@@ -113,6 +114,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
         job.spent.sync_steps,
         _incident_to_collect(job),
         _normalize_ending(_ending(job)),
+        _blocks(job),
         _standby_nodes(job),
         nodes_under_start_check(job),
     )
@@ -164,6 +166,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         why=ending.why,
         common=current.common,
         persist_early=should_write_early(job),
+        blocks=_blocks(job),
     )
 
 
@@ -240,7 +243,15 @@ def _ending(job: Job) -> Ending:
         is_preempted = stop.what == "preempt" or (incident is not None and incident.fault is FaultClass.PREEMPTION)
         names_signal = stop.signal != "TERM"  # TERM is the default, so it does not show that a signal came
         signalled = stop.how is End.SAVE and (is_preempted or names_signal)
-        return Ending(stop.how, stop.within_s, stop.why, signal=stop.signal, signalled=signalled, hold_s=stop.hold_s)
+        return Ending(
+            stop.how,
+            stop.within_s,
+            stop.why,
+            signal=stop.signal,
+            signalled=signalled,
+            hold_s=stop.hold_s,
+            save_s=stop.save_s,
+        )
 
     if job.spec is not None and job.spec.observe and incident is not None:
         user_set_grace = job.spec.stop_grace_s != STOP_GRACE_S
@@ -249,6 +260,15 @@ def _ending(job: Job) -> Ending:
     return Ending(
         End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None
     )
+
+
+def _blocks(job: Job) -> BlockStatus | None:
+    """Return the status of the script's cleanup on all nodes, if there is one that they may wait for."""
+    is_immediate = job.pending_stop is not None and job.pending_stop.by_force
+    if job.latest_attempt is None or is_immediate:
+        return None
+    status = job.latest_attempt.blocks
+    return None if status == NO_BLOCKS else status
 
 
 def _incident_to_collect(job: Job) -> int:
@@ -270,4 +290,4 @@ def _normalize(order: JobOrder) -> JobOrder:
 
 
 def _normalize_ending(ending: Ending) -> Ending:
-    return Ending(ending.how, ending.within_s, "", hold_s=ending.hold_s)
+    return Ending(ending.how, ending.within_s, "", hold_s=ending.hold_s, save_s=ending.save_s)

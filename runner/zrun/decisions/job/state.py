@@ -23,11 +23,13 @@ from zrun.core.diagnosis.failure import Failure
 from zrun.core.ids import JobId
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.events import RollCalled, ScriptSaved, Suspected
+from zrun.decisions.job.block_tally import BlockTally
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.transitions import FINAL_STAGES, PUBLIC_STATE, Stage
 from zrun.spec.job import JobSpec
+from zrun.wire.blocks import BlockStatus
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss
 from zrun.wire.order import CommonStep, End, JobOrder, Peer
@@ -296,6 +298,15 @@ class AttemptRecord(_AssignmentCache):
     has_newer_save: bool = False
     """The script has finished a checkpoint of a higher step than any before."""
 
+    # The script's own cleanup.
+    block_tally: BlockTally = field(default_factory=BlockTally)
+    cleanup_cut: str = ""
+    """The warning of the first node that has ended it."""
+
+    @property
+    def blocks(self) -> BlockStatus:
+        return self.block_tally.combined(len(self.assignments))
+
     @property
     def highest_completed_step(self) -> int:
         """The highest step known to be complete on any rank, from which lost steps are counted."""
@@ -451,6 +462,8 @@ class PendingStop:
     """The signal, without SIG, for a script that zrun does not save for."""
     hold_s: float = 0.0
     """How long that signal waits for the script's next save."""
+    save_s: float = 0.0
+    """If the request came after a fault: how long the kill waits for a save in the script's cleanup."""
 
     def as_kill(self) -> "PendingStop":
         """Return the same request, but with the workers killed within 2 s instead of stopped gracefully."""

@@ -9,12 +9,14 @@ A job without workers stops at once. Otherwise:
 """
 
 import math
+from dataclasses import replace
 from typing import Final
 
 from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.end import STOP
 from zrun.decisions.job.orders import KILL_S
+from zrun.decisions.job.recovery.faults import force_stop
 from zrun.decisions.job.recovery.save_wait import next_save_wait_s
 from zrun.decisions.job.state import Conclusion, PendingStop
 from zrun.decisions.job.stop_hangs import cancel_fault_timers
@@ -48,7 +50,11 @@ def request_stop(context: EventContext, request: PendingStop) -> None:
     has_failed = job.stage in {Stage.SETTLING, Stage.ENDING}
     is_killing = job.pending_stop is not None and job.pending_stop.how is End.KILL
     if has_failed or is_killing:
-        request = request.as_kill()
+        # But a save in the script's cleanup gets the grace period.
+        is_cleaning_up = (
+            request.how is End.SAVE and job.latest_attempt is not None and job.latest_attempt.blocks.in_block
+        )
+        request = replace(request.as_kill(), save_s=request.within_s if is_cleaning_up else 0.0)
 
     job.pending_stop = request
     cancel_fault_timers(context)
@@ -85,8 +91,9 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
         return
 
     hold_s = min(old.hold_s, new.hold_s)
-    context.job.pending_stop = PendingStop(
-        what, how, allowed_s, new.why, timed_out=old.timed_out, by_force=force, signal=old.signal, hold_s=hold_s
+    save_s = 0.0 if force else old.save_s
+    context.job.pending_stop = replace(
+        old, what=what, how=how, within_s=allowed_s, why=new.why, by_force=force, hold_s=hold_s, save_s=save_s
     )
     _set_stop_timer(context, allowed_s)
     context.set_reason(new.why)
@@ -98,6 +105,16 @@ def _set_stop_timer(context: EventContext, allowed_s: float) -> None:
     if context.job.policy >= Policy.V9:
         due = min(due, context.job.timers.get(STOP, math.inf))
     context.set_timer_at(STOP, due)
+
+
+def handle_grace_expired(context: EventContext) -> None:
+    """Kill the remaining workers, unless the script is still saving after Ctrl-C."""
+    job = context.job
+    is_ctrl_c = job.pending_stop is not None and job.pending_stop.signal == "INT"
+    if is_ctrl_c and job.latest_attempt is not None and job.latest_attempt.blocks.saves:
+        context.set_timer(STOP, GUARD_S)
+    else:
+        force_stop(context, "the grace period expired")
 
 
 def abort(context: EventContext, why: str) -> None:

@@ -76,6 +76,9 @@ def job_view(
         warnings.append(_NOT_RESTORED)
     if job.start_check is not None and job.start_check.warning:
         warnings.append(job.start_check.warning)
+    # The attempt before the latest counts too, because a restart may follow within one poll of the console.
+    cut_attempts = [attempt for attempt in job.attempts[-2:] if attempt.cleanup_cut]
+    warnings += [f"attempt {attempt.number}: {attempt.cleanup_cut}" for attempt in cut_attempts]
 
     return {
         **_shared_keys(

@@ -37,6 +37,7 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
         # HANDLED once the script has gone on.
         case RankEventKind.LEAVING if worker.in_flight_error is not None and worker.known_uncaught_at is None:
             worker.known_uncaught_at = now
+            worker.has_begun_leaving = True
             worker.is_in_except_clause = False
         case RankEventKind.CAUGHT:
             worker.known_uncaught_at = None

@@ -1,5 +1,6 @@
 """The record of one attempt on this node, which is part of the node state machine's state."""
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -10,6 +11,7 @@ from zrun.core.diagnosis.failure import Failure
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import HeartbeatState
 from zrun.decisions.stop_step import StopProposal
+from zrun.wire.blocks import NO_BLOCKS, BlockStatus
 from zrun.wire.metrics import BadLoss
 from zrun.wire.order import End, Ending, LaunchPlan
 from zrun.wire.report import CheckpointInfo, CommonAnswer, Persisted, Protection, ScriptSave
@@ -17,6 +19,27 @@ from zrun.wire.risks import ResumeRisk
 
 _CRASH_SIGNALS: Final = frozenset({"SIGABRT", "SIGSEGV", "SIGBUS"})
 MAX_WARNINGS: Final = 20
+
+
+@dataclass(slots=True)
+class BlockWatch:
+    """The wait for the script's own cleanup (exits/blocks.py)."""
+
+    since: float | None = None
+    """When the attempt failed, or its scripts got Ctrl-C."""
+    status: BlockStatus = NO_BLOCKS
+    """That of this node's ranks."""
+    holds_kill: bool = False
+    stranded_since: float | None = None
+    """Since when all of the job's blocks have waited for other ranks, of which one is dead or outside its block."""
+    stop_until: float = math.inf
+    """The end of the grace period of a stop that was requested after the fault."""
+    peers_left_at: float = -math.inf
+    """The last time at which a rank of the job was in a block, or one on another node was about to exit."""
+    only_peers_since: float = math.inf
+    """When the kill first had nothing more to wait for, except that further ranks may enter a block."""
+    cut: str = ""
+    """The warning, if zrun has ended the cleanup of a rank."""
 
 
 @dataclass(slots=True)
@@ -73,6 +96,7 @@ class AttemptRecord:
     """Whether the shim has been asked to kill the job's processes, and has not finished yet."""
     is_cleanup_done: bool = False
     """Whether that cleanup has finished."""
+    block_watch: BlockWatch = field(default_factory=BlockWatch)
     linger_dump_requested: bool = False
     """Whether stacks were requested of processes that stay alive after their script has finished."""
     linger_dump_done: bool = False

@@ -7,10 +7,15 @@ If a signal has killed one of the node's ranks, torchrun ends the others at once
 handlers, but not for Python's teardown, which takes seconds once a framework is imported. A script that handles or
 ignores SIGTERM reaches its teardown under torchrun too, so zrun waits for that one. Any script may reach it under a
 launcher that reacts later, such as srun, so zrun also waits for a rank that still has a file open for writing.
+
+With gloo, a rank raises when its peer exits, and so may then enter a block (blocks.py). The kill leaves a moment for
+that.
 """
 
+import math
 from typing import Final
 
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import NodeState
 from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.order import End, Ending
@@ -20,31 +25,84 @@ IDLE_CLEANUP_S: Final = 1.5
 LONGEST_CLEANUP_S: Final = 10.0
 LONGEST_SAVE_S: Final = 300.0
 """How long the kill after a fault waits for a healthy rank to finish the script's own save."""
+PEER_ERROR_S: Final = 0.3
+"""How long after a peer's exit a rank has reported the error of its collective."""
 _SILENT_SAVE_S: Final = 10.0
 """A saving rank may hold the GIL, and so miss heartbeats, for this long."""
 
 
+def drive_last_writes(state: NodeState, ending: Ending | None) -> None:
+    watch = state.record.block_watch
+    has_other_wait = watch.holds_kill or any(state.now < at for at in exit_deadlines(state))
+    if _is_after_fault(ending) and not has_other_wait:
+        watch.only_peers_since = min(watch.only_peers_since, state.now)
+
+
 def cleanup_deadline(state: NodeState, ending: Ending | None) -> float | None:
     """Return until when the kill that `ending` orders must wait, or None if it need not."""
-    # `keep` marks a kill after a fault, which another attempt may follow.
-    is_after_fault = ending is not None and ending.how == End.KILL and ending.keep
-    if not is_after_fault or state.record.is_kill_pending:
+    record = state.record
+    if not _is_after_fault(ending) or record.is_kill_pending:
         return None
 
-    record = state.record
-    has_killed_rank = any(worker.signal and worker.raised_at is None for worker in record.workers.values())
-    # A rank that has raised gets more time for as long as it shows work, up to a limit.
-    times = [
-        min(max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S)
-        for worker in record.living_workers
-        if worker.raised_at is not None and not (has_killed_rank and Flag.EXIT_HANDLERS_DONE in worker.flags)
-    ]
-
+    times = [*exit_deadlines(state), _peers_deadline(state)]
     # The kill also waits for snapshots that are under way, until `snapshot_until`. A save's time counts from there.
     save_deadline = (record.snapshot_until or state.now) + LONGEST_SAVE_S
-    for worker in (*record.living_workers, *record.living_children):
-        heartbeat = worker.heartbeat
-        # A save that waits for the other ranks in a collective cannot finish, so it gets no time.
-        if heartbeat and Flag.SAVING in heartbeat.flags and not heartbeat.in_collective and not worker.raised_at:
-            times.append(min(heartbeat.watcher_ran_at + _SILENT_SAVE_S, save_deadline))
+    times += [
+        min(worker.heartbeat.watcher_ran_at + _SILENT_SAVE_S, save_deadline)
+        for worker in (*record.living_workers, *record.living_children)
+        # blocks.py decides for a rank that is in a block.
+        if worker.heartbeat and is_in_tracked_save(worker, state.now) and not worker.is_in_block
+    ]
     return max((at for at in times if state.now < at), default=None)
+
+
+def _is_after_fault(ending: Ending | None) -> bool:
+    # `keep` marks a kill after a fault, which another attempt may follow.
+    return ending is not None and ending.how == End.KILL and ending.keep
+
+
+def exit_deadlines(state: NodeState) -> list[float]:
+    """Return the time up to which each rank that has raised may exit by itself."""
+    record = state.record
+    has_killed_rank = any(worker.signal and worker.raised_at is None for worker in record.workers.values())
+    times = []
+    for worker in record.living_workers:
+        if worker.raised_at is None or (has_killed_rank and Flag.EXIT_HANDLERS_DONE in worker.flags):
+            continue
+        if worker.in_flight_error is None and worker.raised_at > record.block_watch.only_peers_since:
+            continue  # it was spared only because it might have had a block
+        # It gets more time for as long as it shows work, up to a limit. A save in another thread has no limit.
+        worked_until = min(
+            max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S
+        )
+        times.append(max(worked_until, worker.wrote_at + IDLE_CLEANUP_S))
+    return times
+
+
+def is_in_tracked_save(worker: WorkerRecord, now: float) -> bool:
+    """Whether the rank reports a save of the script. One that waits for the other ranks cannot finish."""
+    heartbeat = worker.heartbeat
+    if heartbeat is None or Flag.SAVING not in heartbeat.flags or worker.raised_at:
+        return False
+    awaits_peers = heartbeat.in_collective or Flag.AWAITS_PEERS in heartbeat.flags
+    return not awaits_peers and now < heartbeat.watcher_ran_at + _SILENT_SAVE_S
+
+
+def _peers_deadline(state: NodeState) -> float:
+    """Return until when a rank may yet raise in a collective on the host, because a peer has just exited."""
+    record = state.record
+    exit_times = [worker.ended_at for worker in record.ranks.values() if worker.ended_at is not None]
+    peers_left_at = max([record.block_watch.peers_left_at, *exit_times])
+    if record.block_watch.cut or not any(_may_raise(worker, state.now) for worker in record.living_ranks):
+        return -math.inf
+    return peers_left_at + PEER_ERROR_S
+
+
+def _may_raise(worker: WorkerRecord, now: float) -> bool:
+    heartbeat = worker.heartbeat
+    if heartbeat is None or worker.error_report or worker.is_in_except_clause:
+        return False
+    if Flag.DEVICE_COLLECTIVES in heartbeat.flags or worker.signalled_unix is not None:
+        return False  # NCCL does not notice a lost peer, and the abort has parked a script
+    # It leaves its collective a moment before it reports the error.
+    return heartbeat.in_collective or now < heartbeat.coll_left_at + PEER_ERROR_S

@@ -80,6 +80,11 @@ class FlowAnalysis:
         """Analyze a handler that is running at `offset`: an except body, a finally block or an `__exit__` call."""
         return self._follow(self._function.index_at(offset), propagation)
 
+    def raises_again(self, offset: int) -> bool:
+        """Return whether the handler that is running at `offset` must end in a raise, whoever catches that."""
+        start = self._function.index_at(offset)
+        return self._follow(start, Propagation.LEAVES, to_first_raise=True) is not Propagation.MAY_BE_CAUGHT
+
     def after_exit_at(self, offset: int, propagation: Propagation) -> Propagation:
         """Analyze what follows the `__exit__` call at `offset`, given that it returns a false value."""
         return self._follow(self._function.index_after_jump(self._function.index_at(offset)), propagation)
@@ -106,7 +111,7 @@ class FlowAnalysis:
         probes_attribute = find_callee(self._function.instructions, index, self._names) in (hasattr, getattr)
         return probes_attribute or current_op in ("LOAD_ATTR", "LOAD_METHOD")
 
-    def _follow(self, start: int, propagation: Propagation) -> Propagation:
+    def _follow(self, start: int, propagation: Propagation, *, to_first_raise: bool = False) -> Propagation:
         """Walk every path from the instruction `start`. The error leaves only if each ends in an uncaught raise."""
         outcome = Propagation.LEAVES
         paths = [(start, propagation)]
@@ -124,7 +129,7 @@ class FlowAnalysis:
                 is_reraise = instruction.opname == "RERAISE" or instruction.arg == 0  # the latter is a bare `raise`
                 if not is_reraise:
                     propagation = Propagation.MAY_BE_REPLACED
-                handler = self._function.handler_of(instruction.offset)
+                handler = None if to_first_raise else self._function.handler_of(instruction.offset)
                 if handler is not None:
                     paths.append((self._function.index_from(handler), propagation))
                 elif propagation is Propagation.MAY_BE_REPLACED:

@@ -6,6 +6,7 @@ from zrun.decisions.job.membership.nodes import all_members_satisfy
 from zrun.decisions.job.membership.silence import record_contact
 from zrun.decisions.job.recovery.appends import record_appended
 from zrun.decisions.job.state import Job, Member
+from zrun.wire.blocks import NO_BLOCKS
 
 
 def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
@@ -53,6 +54,7 @@ def apply_report(context: EventContext, event: NodeHeard) -> Member | None:
 
     record_contact(context, node)
     _update_attempt(context.job, event)
+    _record_cleanup(context, event)
     # Note the data files that the ranks append to, because a restart could append the same data again.
     record_appended(context.job, event.attempt, event.node, event.appended)
     _record_store_port(context, event)
@@ -85,6 +87,18 @@ def _update_attempt(job: Job, event: NodeHeard) -> None:
         current.delegated = True
     if event.restored:
         current.restored = event.restored
+
+
+def _record_cleanup(context: EventContext, event: NodeHeard) -> None:
+    """Record what the node's ranks do in the script's own cleanup, and that its agent has ended that."""
+    current = context.job.latest_attempt
+    if current is None or current.assignment_of(event.node) is None:
+        return
+    is_current = event.attempt == current.number
+    current.block_tally.update(event.node, event.blocks if is_current else NO_BLOCKS)
+    if is_current and event.cleanup_cut and not current.cleanup_cut:
+        current.cleanup_cut = event.cleanup_cut
+        context.record("cleanup-ended", attempt=current.number, node=event.node, why=event.cleanup_cut)
 
 
 def _record_leftovers(context: EventContext, node: Member, event: NodeHeard) -> None:

@@ -29,6 +29,7 @@ from zrun.decisions.job.incidents.evidence import (
 from zrun.decisions.job.membership.nodes import is_extended, is_lost, is_member
 from zrun.decisions.job.state import AttemptRecord, Member
 from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
+from zrun.wire.blocks import NO_BLOCKS
 from zrun.wire.order import End
 from zrun.wire.report import Doing
 
@@ -172,6 +173,8 @@ def handle_node_lost(context: EventContext, node: Member) -> None:
         _explain_wait(context, node)
         return
 
+    if job.latest_attempt is not None:  # the other nodes must not wait for a save that it has last reported
+        job.latest_attempt.block_tally.update(node.name, NO_BLOCKS)
     if job.stage in TRAINING:
         fail_attempt(context, lost_node=node.name, summary=f"lost contact with {node.name}")
         return
