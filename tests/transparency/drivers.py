@@ -101,6 +101,13 @@ def signalled(number):
     return drive
 
 
+def interrupted_in_training(side, line):
+    side.start(line)
+    side.wait_for("../training")
+    side.process.send_signal(signal.SIGINT)
+    side.finish()
+
+
 def crashed_with_standbys(side, line):
     """Have the script crash on zrun's side, once its standbys are ready. Each attempt may read a line of stdin."""
     if side.has_zrun:

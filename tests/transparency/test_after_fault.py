@@ -200,3 +200,20 @@ def test_a_seeded_session_ends_with_the_weights_of_the_unedited_script(sides, na
     assert [attempt["resumed_from"]["step"] for attempt in verdict["attempts"][1:]] == [9, 18]
     assert verdict["resume_risks"] == []
     assert "zrun: warning" not in console
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("kind", "ranks", "resumed_step"), [("slow-rank", 1, 25), ("mixture", 2, 20)])
+def test_a_save_in_the_scripts_cleanup_leaves_what_it_leaves_under_torchrun(sides, kind, ranks, resumed_step):
+    """In a mixture, torchrun kills the surviving rank before it has overwritten its shard, and zrun undoes that."""
+    script = Path(__file__).parents[1] / "e2e/scripts/rescue.py"
+    launcher = f"torchrun --standalone --local-addr 127.0.0.1 --max-restarts 1 --nproc-per-node {ranks}"
+    weights = []
+    for side in sides:
+        status, _, errors = side.run(f"OMP_NUM_THREADS=1 [zrun] {launcher} {script} {kind}")
+        assert status == 0, errors.decode()
+        assert [path.read_text() for path in side.folder.glob("began-*")] == [f"0\n{resumed_step}\n"] * ranks
+        weights.append([torch.load(path).tolist() for path in sorted(side.folder.glob("final-*"))])
+    assert weights[0] == weights[1]

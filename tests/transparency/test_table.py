@@ -136,6 +136,9 @@ IN_PLACE = [
          check=checks.completed_its_files),
     Case("in-place-failure", in_place("unfinished.py fail", "--max-restarts 0 --set watchdog.exit=3s"), "log-0.gz",
          (allowed.LAUNCHER_LINES, allowed.FAILURE), status=1, check=checks.completed_its_files),
+    Case("in-place-rescue-save", in_place("cleans_up.py error", "--max-restarts 0"), "rescued.pt", (allowed.LAUNCHER_LINES, allowed.FAILURE), status=1),
+    Case("in-place-export-at-ctrl-c", in_place("cleans_up.py ctrl-c"), "rescued.pt", (allowed.LAUNCHER_LINES, allowed.CTRL_C),
+         drivers.interrupted_in_training, status=1, check=checks.said("and saved it"), marks=FRAMEWORK),
     *(
         Case(f"in-place-{number.name}", in_place(f"--nproc-per-node 2 {options} interrupted.py"), "saved child-1", (allowed.LAUNCHER_LINES, row),
              drivers.signalled(number), status=1, check=checks.passed_on(number))

@@ -20,6 +20,7 @@ from zrun.restart.saves.save_adapter import StagedSaves
 from zrun.restart.saves.save_requests import SaveRequests
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
 from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.rank.script_handlers import script_owns_exit
 
 _TRACKER_FILE: Final = "latest_checkpointed_iteration.txt"
 _redirected: dict[str, str] = {}
@@ -65,6 +66,10 @@ class MegatronSaves(StagedSaves):
         except SystemExit as stop:
             # After the save for a requested stop, `step_done` exits with code 0. Let Megatron end in its own way.
             if stop.code:
+                raise
+            return True
+        except KeyboardInterrupt:
+            if not script_owns_exit(current_rank()):  # the same after the save for Ctrl-C
                 raise
             return True
         return self._should_exit

@@ -17,7 +17,8 @@ from zrun.core.hooks.patches import Patches
 from zrun.restart.saves.save_adapter import StagedSaves
 from zrun.restart.saves.save_requests import SaveRequests
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
-from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.rank.script_handlers import script_owns_exit
 
 
 class TitanSaves(StagedSaves):
@@ -44,6 +45,10 @@ class TitanSaves(StagedSaves):
             # After the save for a requested stop, zrun exits with code 0. torchtitan's main function closes the trainer
             # only after an Exception, which SystemExit is not. So it is closed here.
             if not stop.code:
+                self._trainer.close()
+            raise
+        except KeyboardInterrupt:
+            if script_owns_exit(current_rank()):  # the same after the save for Ctrl-C
                 self._trainer.close()
             raise
         return self._has_saved

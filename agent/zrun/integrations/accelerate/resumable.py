@@ -96,6 +96,7 @@ class Resumable:
             UsageError: If it is called twice, neither limit is given, or the loader is stateful.
             CheckpointError: If the folder has only damaged checkpoints, or only those of another job.
             SystemExit: With code 0, after the save for a requested stop.
+            KeyboardInterrupt: In its place, after the save for Ctrl-C.
 
         """
         if self._has_begun:

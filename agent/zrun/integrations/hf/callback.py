@@ -52,6 +52,7 @@ class ZrunCallback(train_call.ResumingCallback):
     Raises:
         CheckpointError: From `train()`, if checkpoints exist but none is complete.
         SystemExit: From `train()`, with code 0, after the save for a requested stop.
+        KeyboardInterrupt: In its place, after the save for Ctrl-C.
 
     """
 

@@ -259,6 +259,7 @@ def make_callback_class(base: Any) -> Any:
         Raises:
             CheckpointError: From `fit()`, if checkpoints exist but none is complete.
             SystemExit: From `fit()`, with code 0, after the save for a requested stop.
+            KeyboardInterrupt: In its place, after the save for Ctrl-C.
 
         """
 

@@ -41,6 +41,7 @@ class SaveRequests:
 
         Raises:
             SystemExit: With code 0, after the save for a stop, unless the script handles the signal.
+            KeyboardInterrupt: In its place, after the save for Ctrl-C.
 
         """
         if self._steps.is_watched:

@@ -141,7 +141,7 @@ class EpochLoop:
                 loop.complete_step(self.count.check)
                 if has_next_batch := loop.feeder.has_next(epoch):
                     loop.training.end_step(last=False)
-        except (Exception, SystemExit) as error:
+        except (Exception, SystemExit, KeyboardInterrupt) as error:
             self._leave(error)
             raise
         # The rest of the outer loop's body counts as evaluation, until the next epoch's batches begin.

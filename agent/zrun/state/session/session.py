@@ -53,8 +53,9 @@ Errors
     dead: the rank keeps its snapshots, and gives a save in progress ten seconds.
     A failed snapshot or audit is a warning. So is a failed save, until three have failed in a row.
     If checkpoints exist but none can be restored, every rank raises CheckpointError, and none starts over.
-    A stop saves, and then raises SystemExit(0) from the loop, so that the code after it does not run. If the script
-    has a handler for the signal that caused the stop, that runs instead, and the loop goes on without further saves.
+    A stop saves, and then raises SystemExit(0) from the loop, so that the code after it does not run. After Ctrl-C,
+    it raises KeyboardInterrupt. If the script has a handler for the signal that caused the stop, that runs instead, and
+    the loop goes on without further saves.
 """
 
 import sys
@@ -251,6 +252,7 @@ class Session:
             BadLossError: If `data.on_bad_loss` is enabled and any rank reports a bad loss.
             ResumeRiskError: If `checkpoint.strict` is set and a resume might not be exact.
             SystemExit: With code 0, after the save for a requested stop, unless the script handles the signal.
+            KeyboardInterrupt: In its place, after the save for Ctrl-C.
 
         """
         return self._loop.steps(total)

@@ -10,6 +10,9 @@ The loop then goes on, since most handlers only set a flag. zrun saves nothing m
 step whatever the script does afterwards.
 
 The script's handlers for Slurm's *warnings*, such as SIGUSR1, wait for the save in the same way (held_warnings.py).
+
+Ctrl-C reaches only zrun, so it needs no stand-in. Python's own handler counts as the script's for it, and so step 3
+raises KeyboardInterrupt in the loop.
 """
 
 import _signal  # type: ignore[import-not-found]  # CPython's own
@@ -84,7 +87,8 @@ def awaited_signal(rank: RankContext) -> int:
         return 0
     # The request may name no signal, although this rank has itself received a SIGTERM.
     number = request.signal or (signal.SIGTERM if rank.has_flag(Flag.TERM_SEEN) else 0)
-    return number if number and scripts_handler(number) is not None else 0
+    is_ctrl_c = number == signal.SIGINT and signal.getsignal(number) is signal.default_int_handler
+    return number if is_ctrl_c or (number and scripts_handler(number) is not None) else 0
 
 
 def leave_exit_to_script(rank: RankContext) -> None:
@@ -92,7 +96,7 @@ def leave_exit_to_script(rank: RankContext) -> None:
     number = awaited_signal(rank)
     rank.raise_flag(Flag.HANDED_OVER)
     rank.raise_flag(Flag.STOPPED_SAFE)  # it has obeyed the request to save and stop
-    if number and rank.rank == 0:
+    if number and rank.rank == 0 and scripts_handler(number) is not None:
         rank.say(f"passing {signal.Signals(number).name} to the script's handler")
     if number:
         signal.pthread_kill(threading.main_thread().ident or 0, number)

@@ -125,7 +125,8 @@ class SigtermHandler(SignalPipe):
         has_trained = rank.has_flag(Flag.USES_SESSION) and left_the_loop(rank)
         # A rank that has reported an error, or has already stopped at a safe point, exits without the signal.
         is_ending = rank.reported_error_serial or rank.has_flag(Flag.STOPPED_SAFE)
-        if has_trained and not is_ending and awaited_signal(rank):
+        # Only a handler of its own counts here. A Ctrl-C during the last step must not interrupt the final export.
+        if has_trained and not is_ending and (number := awaited_signal(rank)) and scripts_handler(number):
             leave_exit_to_script(rank)
 
     def ignore(self) -> None:

@@ -127,6 +127,7 @@ class StopHandler:
 
         Raises:
             SystemExit: With code 0.
+            KeyboardInterrupt: After Ctrl-C, unless the script has set a handler of its own.
 
         """
         if not has_handler:
