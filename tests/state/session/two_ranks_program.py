@@ -128,7 +128,7 @@ def check_independent_models(rank):
         for mesh in (None, dist.group.WORLD):
             loader = Loader(range(8), global_batch=8)
             with (
-                attempt("", rng="derived", strict=False),
+                attempt("", rng="derived", seed=1, strict=False),
                 patch.object(RankContext, "warn") as warn,
                 Session(model, data=loader, mesh=mesh) as run,
             ):
