@@ -48,7 +48,7 @@ def test_ctrl_c_twice_stops_at_once_with_130(make_job: MakeJob) -> None:
     assert job.finish(60) == 130, job.story()
     assert job.verdict["state"] == "STOPPED"
     assert "stop requested by Ctrl-C" in job.verdict["reason"]
-    assert "KeyboardInterrupt" not in job.output(), "zrun saves for this script, so it gets no SIGINT"
+    assert "sending SIGINT" not in job.output(), "zrun saves for this script before it interrupts it"
     job.until("everybody to be gone", lambda: not job.processes(), 20)
 
 

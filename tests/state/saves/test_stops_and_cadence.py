@@ -68,7 +68,17 @@ def test_a_schedulers_sigterm_reaches_the_handler_once_and_only_after_the_save(p
     assert handled == [signal.SIGTERM]
 
 
-@pytest.mark.parametrize("number", [0, signal.SIGINT, signal.SIGUSR2])
+def test_the_stop_for_ctrl_c_raises_keyboard_interrupt(page, request):
+    stops, agent = page
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, previous))
+    agent.write_order(StopKind.STOP, 1, 1, 1, 2000.0, signal=signal.SIGINT)
+    with pytest.raises(KeyboardInterrupt):
+        stops.leave(has_handler=stops.script_handles_stop())
+    assert Flag.HANDED_OVER in agent.read().flags
+
+
+@pytest.mark.parametrize("number", [0, signal.SIGUSR2])
 def test_a_stop_without_a_signal_that_the_script_handles_ends_the_script(page, handled, number) -> None:
     stops, agent = page
     agent.write_order(StopKind.STOP, 1, 1, 1, 2000.0, signal=number)
