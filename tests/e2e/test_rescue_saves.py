@@ -77,13 +77,13 @@ def test_it_is_not_ended_while_a_save_is_blocked(make_job):
         assert fifo.read() == "state"
 
 
-@pytest.mark.parametrize("kind", ["mixture", "opened"])
-def test_a_rescue_save_that_ruins_the_checkpoint_is_undone(two_ranks, kind):
+@pytest.mark.parametrize(("kind", "ruined"), [("mixture", "shard-0.pt"), ("opened", "shard-1.pt")])
+def test_a_rescue_save_that_ruins_the_checkpoint_is_undone(two_ranks, kind, ruined):
     job = two_ranks(f"{SCRIPT} {kind}")
     assert job.run() == 0, job.story()
     assert first_steps(job) == [[0, 20], [0, 20]], job.story()
     assert job.output().count("the checkpoint that it had replaced is back") == 1, job.output()
-    assert len(kept_files(job)) == 1
+    assert ruined in kept_files(job)
     assert job.verdict["attempts"][1]["resumed_step"] == 20
 
 

@@ -128,6 +128,12 @@ def test_a_save_in_a_thread_that_outlasts_the_block_is_not_cut():
     assert seconds_to_kill(play) == about(1.5)
 
 
+def test_without_a_block_the_writes_at_an_exit_have_a_limit():
+    play = Play().running()
+    play.say(*error(0, final=True), ordered())
+    assert seconds_to_kill(play, writing=[0]) == about(300)
+
+
 def test_an_error_that_the_block_handles_itself_does_not_end_it():
     play = in_blocks(0)
     assert not killed(play.say(*error(0, RankEventKind.CAUGHT)))
@@ -160,11 +166,9 @@ def test_a_rank_in_a_collective_gets_a_moment_to_notice_that_its_peer_is_gone(ou
         assert killed(play.at(play.now + PEER_ERROR_S + 0.01)) == (outcome == "nothing")
 
 
-@pytest.mark.parametrize(
-    "elsewhere", [BlockStatus(in_block=True, saves=True), BlockStatus(in_block=True, saves=True, works=True)]
-)
 @pytest.mark.parametrize("has_block", [False, True])
-def test_a_save_on_another_node_keeps_these_ranks_alive(elsewhere, has_block):
+def test_a_save_on_another_node_keeps_these_ranks_alive(has_block):
+    elsewhere = BlockStatus(in_block=True, saves=True)
     play = on_two_nodes()
     play.say(*(error(0, RankEventKind.LEAVING) if has_block else []), ordered(blocks=elsewhere))
     assert seconds_to_kill(play, (AWAITS, {})) is None

@@ -71,11 +71,13 @@ def exit_deadlines(state: NodeState) -> list[float]:
             continue
         if worker.in_flight_error is None and worker.raised_at > record.block_watch.only_peers_since:
             continue  # it was spared only because it might have had a block
-        # It gets more time for as long as it shows work, up to a limit. A save in another thread has no limit.
+        # It gets more time for as long as it shows work, up to a limit.
         worked_until = min(
             max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S
         )
-        times.append(max(worked_until, worker.wrote_at + IDLE_CLEANUP_S))
+        # A block may have left its save to another thread. If none was seen, a thread may also be logging for ever.
+        save_limit = worker.raised_at + LONGEST_SAVE_S if worker.in_flight_error is None else math.inf
+        times.append(max(worked_until, min(worker.wrote_at + IDLE_CLEANUP_S, save_limit)))
     return times
 
 
