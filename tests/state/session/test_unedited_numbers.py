@@ -4,6 +4,7 @@ import json
 import random
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from zrun.core.errors import CheckpointError
 from zrun.formats.checkpoint.directory import scan
+from zrun.state.session import generators
 from zrun.worker import Session
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
@@ -144,6 +146,23 @@ def test_a_run_keeps_the_mode_of_its_saved_state(tmp_path, first):
     with attempt(tmp_path / "resumed", rng=None):
         assert train(*loaders, session=True) == expected
     assert {checkpoint.manifest.fingerprint["rng"] for checkpoint in scan(tmp_path / "resumed")} == {first}
+
+
+def test_the_stored_record_has_its_first_format(tmp_path):
+    """Later releases must read these keys, so treat this as a recorded file."""
+    with attempt(tmp_path, rng=None):
+        train(*LOADERS["shuffle"], session=True)
+    record = scan(tmp_path)[0].manifest.values["rng/session"]
+    assert sorted(record.pop("digests")) == ["numpy", "python", "torch"]
+    assert record == {"replicas": 1, "device": None, "unseeded": False, "persistent": []}
+
+
+def test_a_save_of_an_earlier_release_resumes_without_that_record(tmp_path):
+    loaders = LOADERS["shuffle"]
+    with attempt(tmp_path, rng="stream"), patch.object(generators, "_RECORD_KEY", "never/read"), suppress(CrashError):
+        train(*loaders, session=True, crash_after=6)
+    with attempt(tmp_path, rng=None):
+        assert train(*loaders, session=True) == train(*loaders, session=False)
 
 
 def test_a_job_that_asks_for_the_other_mode_is_told(tmp_path):
