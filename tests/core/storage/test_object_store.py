@@ -1,6 +1,7 @@
 """The object store backend, against a local S3 server."""
 
 import json
+import random
 import subprocess
 import sys
 
@@ -74,8 +75,10 @@ def test_transient_errors_are_retried_with_backoff_then_raised(s3: S3Server) -> 
         tried.append(1)
         raise RefusedError("busy", "", frozenset({"SlowDown"}), passing=True)
 
+    script_state = random.getstate()
     with pytest.raises(RefusedError, match="busy"):
         ObjectStore("s3", sleep=pauses.append).retry(act)
+    assert random.getstate() == script_state, "the jitter has drawn from the script's generator"
     assert (len(tried), len(pauses)) == (object_store.TRIES, object_store.TRIES - 1)
     assert all(0.5 * 2**n <= pause <= 2**n for n, pause in enumerate(pauses))
 

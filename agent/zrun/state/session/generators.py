@@ -137,6 +137,8 @@ class Generators(rng.RngState):
         generators = device_generators()
         if not generators:
             return None
+        if len(generators) == 1:
+            return 0
         kind = generators[0].device.type
         if self._device.type == kind and self._device.index is not None:
             return self._device.index
