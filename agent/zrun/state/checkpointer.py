@@ -11,12 +11,14 @@ among the ranks, and each call on it is a collective.
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any
 
 from zrun.core.errors import CheckpointError
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.frozen_store import store_in
+from zrun.formats.checkpoint.retention import RetentionPolicy
 from zrun.state import first_node, housekeeping
 from zrun.state.components.export_info import describe_models
 from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome, SaveResult
@@ -27,6 +29,7 @@ from zrun.state.disk import commit
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.frozen import COMPLETE, FrozenTensors, SavePlan, frozen_bytes
+from zrun.state.disk.milestones import MARK, DefaultMilestones
 from zrun.state.disk.save import DiskSaver, JobIdentity
 from zrun.state.disk.staged_state import StagedState
 from zrun.state.disk.write_errors import explain_error
@@ -44,11 +47,12 @@ class Checkpointer:
 
     At the start of an attempt:
 
-        track_frozen    optional: lets saves omit frozen weights, such as the base model under LoRA
-        roll_back       optional: chooses an older checkpoint
-        preview         optional: tells the step that would be restored
-        restore         loads the newest snapshot or checkpoint
-        claim           fences off earlier attempts
+        release_milestones  optional: lets milestones make room for a save
+        track_frozen        optional: lets saves omit frozen weights, such as the base model under LoRA
+        roll_back           optional: chooses an older checkpoint
+        preview             optional: tells the step that would be restored
+        restore             loads the newest snapshot or checkpoint
+        claim               fences off earlier attempts
 
     Each save begins with `request`, which copies the state and starts the write, and ends with `wait_for_result`. In
     between, the save is *in flight*. `save` does both.
@@ -99,6 +103,8 @@ class Checkpointer:
         self._warn = warn
         self._keep_last = keep_last
         self._keep_every = keep_every_steps
+        self._mark: dict[str, Any] = {}
+        """What `release_milestones` adds to the values of each state."""
 
         self._consensus = Consensus(rank, world_size)
         writers = first_node.connect(self._consensus, directory)
@@ -159,6 +165,19 @@ class Checkpointer:
             self._warn(text)
 
     # The start of an attempt
+
+    def release_milestones(self, on_deleted: Callable[[list[int]], None]) -> DefaultMilestones | None:
+        """Let the milestones that are saved from now on make room for later saves. Call it on all ranks or on none.
+
+        Return None if there will be no such milestones, or in an object store, which is never full.
+        """
+        if self._keep_last is None or self._keep_every is None or not isinstance(self.directory, Path):
+            return None
+        policy = RetentionPolicy(self._keep_last, self._keep_every)
+        newest = self._newest
+        self._mark = {MARK: asdict(policy)}
+        self._saver.milestones = DefaultMilestones(self.directory, policy, on_deleted, lambda: newest.resumed_step)
+        return self._saver.milestones
 
     def track_frozen(self, train_state: TrainState, least_bytes: int, *, may_store: bool) -> None:
         """Set `frozen_tensors` if at least `least_bytes` are frozen. All ranks must call this, before any restore.
@@ -264,6 +283,7 @@ class Checkpointer:
         If the layout is new, also report the state's size to the node's memory budget, and call `on_misfit` if needed.
         """
         state = capture(train_state, progress, self._replicas, self._aborted)
+        state.values.update(self._mark)
         # The comparison stays the same object until the ranks' shards change in layout or in which of them are equal.
         if state.replica_comparison is not self._measured_comparison:
             self._measured_comparison = state.replica_comparison

@@ -154,6 +154,8 @@ class Persisted(msgspec.Struct, frozen=True):
     bytes: int = 0
     seconds: float = 0.0
     error: str = ""
+    pruned: tuple[int, ...] = ()
+    """The steps of the milestones that this node's writer has deleted to make room."""
 
 
 class HeldMemory(msgspec.Struct, frozen=True, array_like=True):

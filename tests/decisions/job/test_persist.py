@@ -1,5 +1,6 @@
 """A job that ends without success first has its newest snapshot written to disk."""
 
+import msgspec
 import pytest
 from tests.decisions.playbook import (
     After,
@@ -50,6 +51,14 @@ def test_the_job_fails_only_once_the_snapshot_is_on_disk_and_the_verdict_says_ho
         "  weights   zrun ckpt export gpt2-7f3a91 --model --format torch",
         "  next      zrun resume gpt2-7f3a91",
     ]
+
+
+def test_the_verdict_names_the_milestones_that_made_room():
+    play = failing(committed(1, 10), committed(1, 50))
+    play.given(heard("a", "idle", 1, snapshot=HELD, persisted=msgspec.structs.replace(WRITTEN, pruned=(10,))))
+    job = play.done()
+    assert [saved.step for saved in job.checkpoints] == [50, 60]
+    assert verdict_view(job)["reason"].endswith("zrun deleted the default milestones of these steps: 10")
 
 
 def test_advice_to_fix_a_bug_is_followed_by_the_command_to_continue():

@@ -2,10 +2,12 @@
 
 import errno
 import shutil
+from dataclasses import replace
 
 import pytest
 from safetensors.torch import load_file
 from tests.support import buckets
+from tests.support.state.checkpointer import Folder, Job, save
 from tests.support.state.snapshot_cluster import ROWS, cluster, shards
 
 from zrun.core import env
@@ -19,7 +21,8 @@ from zrun.formats.checkpoint import manifest
 from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import fencing
-from zrun.state.snapshot import survey
+from zrun.state.disk.milestones import MARK
+from zrun.state.snapshot import rank_files, survey
 from zrun.state.snapshot.persist import persist_newest
 from zrun.state.tensors.reader import CheckpointReader
 
@@ -100,6 +103,35 @@ def test_an_object_store_gets_the_checkpoint_too():
     assert persist_newest(directory, "j", "toy", 0)["step"] == 5
     (checkpoint,) = scan(directory)
     assert (checkpoint.state, verify(checkpoint.path).problems) == ("complete", [])
+
+
+@pytest.mark.usefixtures("persist")
+def test_a_default_milestone_makes_room_under_a_quota(tmp_path, monkeypatch):
+    directory = tmp_path / "checkpoints"
+    earlier = Folder(tmp_path / "earlier").open(owner="j", keep_last=1, keep_every_steps=1)
+    earlier.release_milestones(print)
+    for step in (1, 2, 3):
+        path = save(earlier, Job(width=50), step).path
+        shutil.copytree(path, directory / path.name)
+    mark = {MARK: manifest.read(path).values[MARK]}
+    describe = rank_files._manifest
+    write = NewLocalFile.write
+
+    def with_mark(*arguments):
+        described = describe(*arguments)
+        return replace(described, values=described.values | mark)
+
+    def write_within_quota(file, view):
+        if (directory / "step-000001").exists():
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+        write(file, view)
+
+    monkeypatch.setattr(rank_files, "_manifest", with_mark)
+    monkeypatch.setattr(NewLocalFile, "write", write_within_quota)
+    deleted = []
+    assert persist_newest(directory, "j", "toy", 0, on_deleted=deleted.extend)["step"] == 5
+    assert (deleted, left(tmp_path)) == ([1], ["step-000002", "step-000003", "step-000005"])
+    assert verify(directory / "step-000005").problems == []
 
 
 def test_nothing_is_written_if_a_checkpoint_is_as_new(persist):

@@ -29,12 +29,14 @@ class SpaceHolder:
     directory: Path
     free: Callable[[], None]
     """Deletes the files. The holder then keeps from refilling the disk until there is room."""
+    free_part: Callable[[], bool] | None = None
+    """If set, it replaces `free` for a write that zrun repeats, for as long as it says that a further try may help."""
 
 
 holders: list[SpaceHolder] = []
 
 
-def make_room(error: BaseException | None, target: object = None) -> bool:
+def make_room(error: BaseException | None, target: object = None, *, will_repeat: bool = False) -> bool:
     """If the script's `error` comes from a full disk, free what zrun holds there. Return whether to write again.
 
     `target` is the path that the script was writing, if the caller knows it.
@@ -48,7 +50,7 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
         failed_write = failed_writes.find_failed_write(with_causes(error), target)
         if failed_write is None:  # the error has nothing to do with disk space
             return False
-        affected_holders = [holder for holder in holders if _is_on_failed_disk(holder.directory, failed_write)]
+        affected_holders = [holder for holder in holders if _could_help(holder, failed_write)]
         if not affected_holders:
             return False
 
@@ -56,7 +58,10 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
         # `_is_on_failed_disk` has then chosen the holders by a probe.
         if failed_write.is_full or failed_write.file is None:
             for holder in affected_holders:
-                holder.free()
+                if will_repeat and holder.free_part is not None:
+                    holder.free_part()
+                else:
+                    holder.free()
             return True
 
         # The disk has room by now, perhaps because another rank has just freed space, so a second write may succeed.
@@ -70,7 +75,7 @@ def make_room(error: BaseException | None, target: object = None) -> bool:
 
 
 def retry_if_disk_full(write: Callable[[], _T], target: object = None) -> _T:
-    """Call `write`, and once more if `make_room` says so.
+    """Call `write`, once more if `make_room` says so, and again while a holder frees further parts.
 
     `write` must be safe to repeat on one rank alone: it overwrites its file, and uses no collective. Pass that file as
     `target` only if all data goes straight there, and not through a temporary file, which may be on another disk.
@@ -78,17 +83,41 @@ def retry_if_disk_full(write: Callable[[], _T], target: object = None) -> _T:
     try:
         return write()
     except Exception as error:
-        if not make_room(error, target):
+        if not make_room(error, target, will_repeat=True):
             raise
 
-    # The failed call's file object may live on in a reference cycle. Close it now, or it would flush into the new file.
-    gc.collect()
-    try:
-        return write()
-    except Exception as error:
-        with Guard("the check for a full disk", current_rank().warn):
-            failed_writes.find_failed_write(with_causes(error), target)  # for the error report
-        raise
+    while True:
+        # The failed call's file object may live on in a reference cycle. Close it, or it would flush into the new file.
+        gc.collect()
+        try:
+            return write()
+        except Exception as error:
+            if not _free_further_part(error, target):
+                raise
+
+
+def _free_further_part(error: Exception, target: object) -> bool:
+    """After a repeated write has failed too, return whether to write again."""
+    rank = current_rank()
+    with Guard("the check for a full disk", rank.warn):
+        failed_write = failed_writes.find_failed_write(with_causes(error), target)  # also for the error report
+        if failed_write is not None and (failed_write.is_full or failed_write.file is None):
+            return any(
+                holder.free_part is not None and _could_help(holder, failed_write) and holder.free_part()
+                for holder in holders
+            )
+    return False
+
+
+def _could_help(holder: SpaceHolder, write: FailedWrite) -> bool:
+    if not _is_on_failed_disk(holder.directory, write):
+        return False
+    if holder.free_part is None or write.file is None:
+        return True
+    # One file system may have a quota for each folder. All the parts would then go in vain, one after the other.
+    # The holder's folder is probed before and after, since other ranks free and fill the disk meanwhile.
+    lacks_space = failed_writes.lacks_space
+    return lacks_space(holder.directory) or not lacks_space(write.file.parent) or lacks_space(holder.directory)
 
 
 def _is_on_failed_disk(directory: Path, write: FailedWrite) -> bool:

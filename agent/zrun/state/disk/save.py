@@ -29,7 +29,9 @@ from zrun.state.components.merged_values import collect_values
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
+from zrun.state.disk.milestones import DefaultMilestones, RoomForSave
 from zrun.state.disk.staged_state import StagedState, stage_state
+from zrun.state.disk.write_errors import lacks_room
 from zrun.state.disk.write_outcome import WriteOutcome, outcome_of, raise_failures
 from zrun.state.parts import Parts
 from zrun.state.tensors.safetensors_file import Span, write
@@ -64,6 +66,8 @@ class DiskSaver:
 
         It sends their files to rank 0, and returns a function with which rank 0 writes them.
         """
+        self.milestones: DefaultMilestones | None = None
+        """Set on all ranks if milestones may make room for a save."""
         self.background_consensus = background_consensus
         self.save_stage_text = ""
         """What the background save is doing, in words such as "is being written"."""
@@ -97,6 +101,8 @@ class DiskSaver:
         3. Each rank writes its file.
         4. Rank 0 checks the claim again, and publishes the folder with its manifest.
 
+        If the disk lacks room and rank 0 can make some, all ranks go back to step 2.
+
         Raises CheckpointError on every rank if any failed, or RuntimeError if a peer died.
         """
         self.save_stage_text = "is waiting for the other ranks"
@@ -109,12 +115,10 @@ class DiskSaver:
         progress = staged.progress
         merge_values = collect_values(parts, [staged.values], progress.strategy)
         merge_catalog = collect_catalog(parts, [staged.catalog_shards])
-        sizes = parts.collect([sum(shard.bytes for shard in staged.shards.values())])
+        needed_bytes = sum(filter(None, parts.collect([sum(shard.bytes for shard in staged.shards.values())])))
         omitted_bytes = sum(filter(None, parts.collect([sum(shard.bytes for shard, _ in staged.omitted_shards)])))
 
-        unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(progress.step, sum(sizes), claim))))
-
-        def publish(fields_by_rank: list[Any]) -> list[Any]:
+        def publish(unfinished: StoragePath, fields_by_rank: list[Any]) -> list[Any]:
             """On rank 0, commit the files that the ranks have written. Return the path and the size."""
             files = [ShardFile(*fields) for fields in fields_by_rank if fields]
             manifest = Manifest(
@@ -141,11 +145,41 @@ class DiskSaver:
             fencing.check_claim(self.directory, claim)
             return [str(commit.publish(unfinished, manifest, self._warn)), sum(file.bytes for file in files)]
 
+        room = RoomForSave(self.milestones, needed_bytes) if self.milestones is not None else None
+        while True:
+            try:
+                return self._try_once(staged, needed_bytes, claim, publish)
+            except CheckpointError as error:
+                # All ranks have the same error, so they agree on whether to ask.
+                if room is None or not lacks_room(error):
+                    raise
+                if not self._run_on_rank_zero(partial(self._make_room, room, claim)):
+                    raise
+
+    def _make_room(self, room: RoomForSave, claim: FencingToken) -> bool:
+        """On rank 0, delete milestones for a refused save, and return whether to try it again."""
+        try:
+            fencing.check_claim(self.directory, claim)
+            return room.make()
+        except OSError as error:
+            self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
+            return False
+
+    def _try_once(
+        self,
+        staged: StagedState,
+        needed_bytes: int,
+        claim: FencingToken,
+        publish: Callable[[StoragePath, list[Any]], list[Any]],
+    ) -> tuple[StoragePath, int]:
+        """Carry out steps 2 to 4 of `commit`. A failure leaves no files."""
+        step = staged.progress.step
+        unfinished = parse_location(self._run_on_rank_zero(lambda: str(self._begin(step, needed_bytes, claim))))
         try:
             self.save_stage_text = "is being written"
             fields_by_rank = self._write(unfinished, staged)
             self.save_stage_text = "is being committed"
-            final, size = self._run_on_rank_zero(partial(publish, fields_by_rank))
+            final, size = self._run_on_rank_zero(partial(publish, unfinished, fields_by_rank))
         except CheckpointError:
             self._drop(unfinished)
             raise

@@ -6,6 +6,7 @@ step. The estimate sees one rank only, so it is too low for a pipeline-parallel 
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +18,7 @@ from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.directory import scan
 from zrun.state.components.optimizer import get_class_name
 from zrun.state.components.train_state import TrainState
+from zrun.state.disk.milestones import DefaultMilestones
 from zrun.state.disk.write_errors import make_disk_full_error
 from zrun.watch.objects.engines.adapter import Partition
 
@@ -44,11 +46,15 @@ class Retention:
     keep_last: int
     keep_every: int | None = None
     total_steps: int | None = None
+    default_milestones: DefaultMilestones | None = None
+    """Set if the periodic checkpoints make room for a save, and so need not fit."""
 
     @property
     def peak_checkpoint_count(self) -> int:
         """One more than are kept, because the oldest is deleted only after a new one is committed."""
-        periodic_checkpoints = self.total_steps // self.keep_every if self.keep_every and self.total_steps else 0
+        periodic_checkpoints = 0
+        if self.keep_every and self.total_steps and self.default_milestones is None:
+            periodic_checkpoints = self.total_steps // self.keep_every
         # The last ones, the one being written, and the periodic ones beyond that: 3 + 1 + 7 for 3 last and 10 periodic.
         return max(1, self.keep_last) + 1 + max(0, periodic_checkpoints - max(1, self.keep_last))
 
@@ -66,6 +72,14 @@ class Room(NamedTuple):
             return True  # the free space is unknown, as in an object store
         next_save_fits = self.needed_bytes <= self.free_disk_bytes
         return next_save_fits and self.needed_bytes * copies <= self.free_disk_bytes + self.held_bytes
+
+    def with_freed(self, milestones: DefaultMilestones | None) -> "Room":
+        """Return the room without the `milestones`, if the next save would have to delete some."""
+        spare = 0
+        if milestones is not None and 0 <= self.free_disk_bytes < self.needed_bytes:
+            with suppress(OSError):
+                spare = milestones.total_bytes()
+        return Room(self.needed_bytes, self.held_bytes - spare, self.free_disk_bytes + spare)
 
 
 def check(
@@ -86,6 +100,7 @@ def check(
 
 def describe_shortage(room: Room, directory: StoragePath, retention: Retention) -> str:
     """Return a warning if the checkpoints to keep will not fit, and otherwise ""."""
+    room = room.with_freed(retention.default_milestones)
     needed, held, free = room
     if room.fits(retention.peak_checkpoint_count):
         return ""

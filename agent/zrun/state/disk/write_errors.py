@@ -48,6 +48,13 @@ def is_full(error: OSError) -> bool:
     return error.errno in _FULL
 
 
+def lacks_room(error: BaseException) -> bool:
+    """Whether a deletion could help against the error. It cannot against a limit on the size of one file."""
+    if isinstance(error, OSError):
+        return error.errno in {errno.ENOSPC, errno.EDQUOT}
+    return isinstance(error, DiskFullError) and error.hint != _LIMIT_HINTS[errno.EFBIG]
+
+
 def explain_error(error: OSError, path: StoragePath) -> CheckpointError:
     """Convert an OSError to a CheckpointError. `path` is used if the error has no file name."""
     if isinstance(error, StoreError):

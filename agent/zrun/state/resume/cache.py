@@ -101,9 +101,8 @@ class Cache:
     def training_begins(self, state: TrainState, keep_last: int) -> None:
         """Check the disk's room, and arrange to delete the cache if the script's own save runs out of space."""
         # Register the cache as space that can be freed if a write of the script finds the disk full.
-        room.holders[:] = (
-            [room.SpaceHolder(Path(str(self._directory)), self._free_space_for_script)] if self._is_cache else []
-        )
+        if self._is_cache:
+            room.holders[:] = [room.SpaceHolder(Path(str(self._directory)), self._free_space_for_script)]
         if self._context.rank != 0:
             return
         frozen = self._saver.checkpoints.frozen_save_policy

@@ -8,7 +8,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage.path import StoragePath
 from zrun.core.strings.formatting import format_list
 from zrun.state.components.progress import SaveOutcome, SaveResult
-from zrun.state.disk import space
+from zrun.state.disk import milestones, space
 from zrun.state.disk.space import Retention
 from zrun.state.disk.write_errors import DiskFullError
 from zrun.state.tensors.divergence import Divergence
@@ -53,6 +53,10 @@ class SaveReports:
             if shortage := space.describe_shortage(room, self._directory, self.retention_to_check):
                 self.retention_to_check = None
                 self._context.warn(shortage)
+
+    def report_deleted_milestones(self, steps: list[int]) -> None:
+        self._context.note(RankEventKind.PRUNED, pruned=steps)
+        self._context.warn(milestones.describe_deletion(steps))
 
     def report_failure(self, step: int, error: CheckpointError) -> None:
         hint = f" ({error.hint})" if error.hint else ""

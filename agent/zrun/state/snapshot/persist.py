@@ -18,13 +18,15 @@ so they know which nodes have a writer. A writer that is alone writes all files.
 With --beside-ranks, the ranks are still on their way to a final save. The writer then leaves room for that on the disk,
 and writes nothing if they are saving already.
 
-No other checkpoint is deleted. The last line of the output is the result, as JSON.
+No other checkpoint is deleted, except milestones that make room (zrun.state.disk.milestones). The last line of
+the output is the result, as JSON.
 """
 
 import json
 import secrets
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -40,8 +42,10 @@ from zrun.formats.checkpoint import drafts, frozen_store
 from zrun.formats.checkpoint.directory import CheckpointInfo, claimed_resume_steps, overtaken_by, scan
 from zrun.formats.checkpoint.drafts import Draft
 from zrun.formats.checkpoint.leftovers import list_unfinished
+from zrun.formats.checkpoint.retention import RetentionPolicy
 from zrun.state.disk import commit, fencing
-from zrun.state.disk.write_errors import explain_error, is_full
+from zrun.state.disk.milestones import MARK, DefaultMilestones, RoomForSave
+from zrun.state.disk.write_errors import explain_error, is_full, lacks_room
 from zrun.state.snapshot.contents import SnapshotKey
 from zrun.state.snapshot.division import Division
 from zrun.state.snapshot.gather import gather_snapshot
@@ -65,15 +69,22 @@ def main() -> None:
     directory = parse_location(env.get(env.CHECKPOINT_DIR))
     status = Path(sys.argv[2]) if sys.argv[2:] else None
     beside_ranks = "--beside-ranks" in sys.argv[3:]
+    pruned: list[int] = []
     try:
         result = persist_newest(
-            directory, env.get(env.JOB), env.get(env.NAME), int(sys.argv[1]), status, beside_ranks=beside_ranks
+            directory,
+            env.get(env.JOB),
+            env.get(env.NAME),
+            int(sys.argv[1]),
+            status,
+            beside_ranks=beside_ranks,
+            on_deleted=pruned.extend,
         )
     except OSError as error:
         result = {"error": str(explain_error(error, directory))}
     except CheckpointError as error:
         result = {"error": str(error)}
-    print(json.dumps(result | {"seconds": time.monotonic() - started_at}))
+    print(json.dumps(result | {"seconds": time.monotonic() - started_at, "pruned": pruned}))
 
 
 def persist_newest(
@@ -84,10 +95,12 @@ def persist_newest(
     status: Path | None = None,
     *,
     beside_ranks: bool = False,
+    on_deleted: Callable[[list[int]], None] = lambda _: None,
 ) -> dict[str, Any]:
     """Take part in writing the newest snapshot that is complete and intact, unless a checkpoint is as new.
 
     Returns the new checkpoint's attempt, step, batch, path and bytes, whoever has committed it, or {} without one.
+    `on_deleted` gets the steps of the milestones that were deleted to make room.
 
     Raises:
         CheckpointError: If newer snapshots exist and none is usable, or the directory has a new owner.
@@ -101,7 +114,7 @@ def persist_newest(
 
     find_newest = partial(_find_newest, directory, job)
     previous = reads.retry(find_newest)
-    NodeWriter(directory, job, name, node_rank, status, beside_ranks=beside_ranks).run()
+    NodeWriter(directory, job, name, node_rank, status, beside_ranks=beside_ranks, on_deleted=on_deleted).run()
     newest = reads.retry(find_newest)
     # No writer has added a checkpoint, as when the disk was already as new as the snapshots.
     if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
@@ -135,8 +148,17 @@ class NodeWriter:
     """
 
     def __init__(
-        self, directory: StoragePath, job: str, name: str, node_rank: int, status: Path | None, *, beside_ranks: bool
+        self,
+        directory: StoragePath,
+        job: str,
+        name: str,
+        node_rank: int,
+        status: Path | None,
+        *,
+        beside_ranks: bool,
+        on_deleted: Callable[[list[int]], None] = lambda _: None,
     ) -> None:
+        self._on_deleted = on_deleted
         self._beside_ranks = beside_ranks
         self._directory = directory
         self._job = job
@@ -220,8 +242,48 @@ class NodeWriter:
         by_manifest = commit.commits_by_manifest(self._directory)
         draft = Draft.of_snapshot(self._directory, key.attempt, key.step, by_manifest=by_manifest)
         self._begun_drafts.append((draft, layout))
-        written: set[int] = set()
 
+        milestones = self._default_milestones(files)
+        if milestones is None:
+            self._complete(draft, key, files, survey)
+            return
+
+        seen: list[CheckpointInfo] = []
+        with suppress(OSError):  # the snapshot may need no room
+            seen = milestones.find()
+        try:
+            self._complete_making_room(draft, key, files, survey, RoomForSave(milestones, files.bytes, seen))
+        finally:
+            # Only one writer's result may be heard, so each tells of the others' deletions too.
+            with suppress(OSError):
+                left = get_storage(self._directory).folders(self._directory) if seen else []
+                self._on_deleted([milestone.step for milestone in seen if milestone.path.name not in left])
+
+    def _default_milestones(self, files: RankFiles) -> DefaultMilestones | None:
+        """Return those that may make room, if any. Beside the ranks, that is left to their final save."""
+        mark = files.layout.manifest.values.get(MARK)
+        if mark is None or self._beside_ranks or not isinstance(self._directory, Path):
+            return None
+        return DefaultMilestones(self._directory, RetentionPolicy(**mark), on_deleted=lambda _: None)
+
+    def _complete_making_room(
+        self, draft: Draft, key: SnapshotKey, files: RankFiles, survey: SnapshotSurvey, room: RoomForSave
+    ) -> None:
+        while True:
+            try:
+                self._complete(draft, key, files, survey)
+            except (OSError, CheckpointError) as error:
+                if not lacks_room(error):
+                    raise
+                _check_fence(self._directory, self._job)
+                if not room.make(written=sum(get_storage(draft.folder).files(draft.folder).values())):
+                    raise
+            else:
+                return
+
+    def _complete(self, draft: Draft, key: SnapshotKey, files: RankFiles, survey: SnapshotSurvey) -> None:
+        layout = files.layout
+        written: set[int] = set()
         while True:
             # The order of these three questions matters. A writer exits only after its last receipt, so one that has
             # finished by the first has no files missing in the second. A commit removes the receipts, which makes all

@@ -20,12 +20,15 @@ resume from it.
 from dataclasses import replace
 from typing import Final
 
-from zrun.decisions.events import CheckpointCommitted
+from msgspec.structs import replace as replace_fields
+
+from zrun.core.strings.formatting import format_list
+from zrun.decisions.events import CheckpointCommitted, CheckpointsPruned
 from zrun.decisions.final_save import write_limit_s
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.membership.silence import RECONNECT_S
-from zrun.decisions.job.progress import handle_checkpoint
+from zrun.decisions.job.progress import handle_checkpoint, handle_pruned
 from zrun.decisions.job.state import Conclusion, Job, Member, SnapshotWrite
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
@@ -164,6 +167,10 @@ def take_result(context: EventContext) -> Persisted | None:
     if result is None or (not result.step and len(answers) < len(write.writers)):
         return None
 
+    if pruned := sorted({step for answer in answers for step in answer.pruned}):
+        result = replace_fields(result, pruned=tuple(pruned))
+        context.record("milestones-deleted", steps=pruned)
+        handle_pruned(context, CheckpointsPruned(job.attempt, pruned))
     job.snapshot_write = replace(write, result=result)
     if result.step:
         saved = CheckpointCommitted(
@@ -221,4 +228,7 @@ def _finish(context: EventContext, result: Persisted) -> None:
         reason = f"{conclusion.reason()}; the newest snapshot could not be written to disk: {result.error}"
     else:
         reason = conclusion.reason()
+    if result.pruned:
+        steps = format_list(result.pruned, 8)
+        reason += f"; to make room, zrun deleted the default milestones of these steps: {steps}"
     context.finish(conclusion.stage, reason)
