@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import CodeType, ModuleType, TracebackType
 
+from zrun.core.diagnosis.script_errors import calls_script
 from zrun.watch.rank.context import current_rank
 from zrun.watch.script_hooks import script_hooks_of
 
@@ -27,6 +28,7 @@ def _fresh_main() -> ModuleType:
     return module
 
 
+@calls_script
 def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
     """Return a function that runs the script at `path`. Raises SystemExit(2) if it cannot be opened."""
     sys.argv[:] = [path, *arguments]
@@ -52,6 +54,7 @@ def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
     return lambda: _execute(compile(text, str(file.absolute()), "exec", dont_inherit=True), module)
 
 
+@calls_script
 def load_module(name: str, arguments: list[str]) -> Callable[[], None]:
     """Return a function that runs a module, or a package's `__main__`. Raises SystemExit if it is not found."""
     # As in Python, argv[0] is "-m" until the module has been found.
@@ -82,6 +85,7 @@ def load_module(name: str, arguments: list[str]) -> Callable[[], None]:
     return run
 
 
+@calls_script
 def _find(name: str) -> importlib.machinery.ModuleSpec | None:
     try:
         return importlib.util.find_spec(name)

@@ -13,6 +13,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.diagnosis.script_errors import calls_script
 from zrun.core.hooks.patches import require
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
@@ -107,6 +108,7 @@ class FaultInjector:
                 self._inject(fault, step)
                 return
 
+    @calls_script
     def before_read(self, step: int, batch: BatchId) -> None:
         """Raise ValueError for a poisoned batch, in every attempt."""
         for fault in self._poisons:
@@ -143,6 +145,7 @@ class FaultInjector:
             print(f"zrun: injected fault: {fault.kind} at step {step}", flush=True)
         return is_first
 
+    @calls_script
     def _inject(self, fault: InjectedFault, step: int) -> None:
         match fault.kind:
             case "slow":

@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, Final
 
+from zrun.core.diagnosis.script_errors import calls_script
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves import file_types
@@ -158,6 +159,7 @@ def _reporting_reads(original: Any) -> type:
         """The native class cannot be subclassed, and a function would break annotations and isinstance."""
 
         @dynamo.never_compile_frame
+        @calls_script
         def __call__(cls, filename: Any, *args: Any, **kwargs: Any) -> Any:
             report(filename)
             return original(filename, *args, **kwargs)

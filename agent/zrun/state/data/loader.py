@@ -28,6 +28,7 @@ from torch.utils.data import DataLoader, default_collate
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.diagnosis.script_errors import calls_script
 from zrun.core.errors import UsageError
 from zrun.formats.batches.cursor import StreamCursor
 from zrun.formats.batches.index import BatchIndex, DataFacts
@@ -390,6 +391,7 @@ class Loader:
 
     # Describing the data
 
+    @calls_script
     def __len__(self) -> int:
         """Return the number of global batches per epoch. Raises TypeError for a stream."""
         cursor = self._batch_index().cursor

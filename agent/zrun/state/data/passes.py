@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import count, islice, tee
 from typing import Any, Final
 
+from zrun.core.diagnosis.script_errors import calls_script
 from zrun.core.errors import UsageError
 from zrun.core.hooks.patches import require
 from zrun.state.data.generators import find_seeders
@@ -111,6 +112,7 @@ class IndexedPass:
         """The indices of the batch that was read last, or that could not be read."""
         return self._look_ahead.current_indices
 
+    @calls_script
     def read(self) -> Any:
         """Return the next batch, or END. Raises UsageError if a wrapper drops batches or starts no new pass."""
         self._look_ahead.begin_read()

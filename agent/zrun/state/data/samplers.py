@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch.utils.data import BatchSampler, DistributedSampler
 
+from zrun.core.diagnosis.script_errors import calls_script
 from zrun.core.errors import UsageError
 from zrun.state.data.sampler_state import has_state_dict
 from zrun.state.data.seeding import sample_seed, seed_sample
@@ -67,6 +68,7 @@ class SeekableOrder:
         self._seed = seed
         self.size = len(sampler)
 
+    @calls_script
     def samples(self, epoch: int, start: int, count: int) -> list[int]:
         indices = [int(index) for index in self._sampler.indices(epoch, start, count, self._seed)]
         if len(indices) != count:

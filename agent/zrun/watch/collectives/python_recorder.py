@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import library as operators_of_torch
 
+from zrun.core.diagnosis.script_errors import calls_script
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.group_position import POINT_TO_POINT
@@ -88,6 +89,7 @@ class Recorder:
         lower_keys = self._lower_keys
         guard = self._guard
 
+        @calls_script
         def kernel(keys: Any, *arguments: Any, **kwargs: Any) -> Any:
             collective = result = None
             if not guard.disabled:

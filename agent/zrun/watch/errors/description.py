@@ -10,7 +10,7 @@ from typing import Any, Final
 from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.errors import CheckpointError, ZrunError, message_of
 from zrun.core.strings.text import shorten_strings
-from zrun.watch.errors import failed_writes, outages, remote, samples, worker_deaths
+from zrun.watch.errors import failed_writes, outages, own_errors, remote, samples, worker_deaths
 from zrun.watch.errors.locations import user_line, where
 
 LONGEST_MESSAGE: Final = 4_000
@@ -43,6 +43,7 @@ def describe_chain(errors: list[BaseException], exit_code: int) -> dict[str, Any
         "traceback": shorten_strings(trace, LONGEST_TRACEBACK),
         "exit_code": exit_code,
         "outage": outages.find_outage(errors),
+        "own_error": own_errors.describe(errors),
         **failed_writes.describe(errors),
         **_error_details(root),
         **samples.describe(errors),
@@ -73,7 +74,7 @@ def describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, A
         "where": user_line(findings.frame_locations),
     }
     # These fields describe what the rank was doing, and not the worker. They are reset to None.
-    unrelated = ["outage", "step_data", "data", "epoch"]
+    unrelated = ["outage", "own_error", "step_data", "data", "epoch"]
     if not findings.keeps_batch:  # the worker may have been reading ahead, in another batch than the rank's
         unrelated.append("batch")
     return {**fields, **dict.fromkeys(unrelated), "in_worker": True}

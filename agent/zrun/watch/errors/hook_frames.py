@@ -3,6 +3,8 @@
 The frames of a hook stay if the exception came from the hook's own work, because they then explain it.
 """
 
+import inspect
+import traceback
 from itertools import pairwise
 from types import CodeType, TracebackType
 from typing import Final
@@ -47,3 +49,30 @@ def _wrapped_call(entry: TracebackType) -> TracebackType | None:
             return None
         inner = inner.tb_next
     return inner
+
+
+def may_be_of_hooked_call(error: BaseException) -> bool:
+    """Return whether the function behind the innermost hook may have raised `error`, and not the hook's own work."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    entries = [index for index, frame in enumerate(frames) if frame.f_code in _HOOK_ENTRIES]
+    if not entries:
+        return False
+    hook, *inner_frames = frames[entries[-1] :]
+    variables = hook.f_locals
+    original = variables["original"]
+    code = getattr(original, "__code__", None)
+
+    # A native function leaves no frame, so nothing shows whether it has been called.
+    if code is None or not inner_frames:
+        return True
+    # A wrapped function of the standard library has raised, unless it has called zrun again.
+    inner_codes = [frame.f_code for frame in inner_frames]
+    if code in inner_codes:
+        below = inner_frames[inner_codes.index(code) + 1 :]
+        return not any(str(frame.f_globals.get("__name__")).startswith("zrun.") for frame in below)
+    # A function leaves no frame either if it refuses the script's arguments.
+    try:
+        inspect.signature(original, follow_wrapped=False).bind(*variables["args"], **variables["kwargs"])
+    except TypeError:
+        return True
+    return False

@@ -5,7 +5,7 @@ zrun.decisions.root_cause compares the failures of all ranks to find the cause.
 """
 
 from dataclasses import asdict, dataclass, field, fields
-from typing import Any
+from typing import Any, TypedDict
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead
 from zrun.core.batches.batch_id import is_content_id
@@ -49,6 +49,15 @@ class FailureKind(StrEnum):
     """Named by the hang verdict."""
     ENDED_BY_US = "ended-by-us"
     """Stopped by zrun after another failure. Never a root cause."""
+
+
+class OwnError(TypedDict):
+    """The place at which zrun's own code has raised an exception by mistake."""
+
+    where: str
+    """The module and the line, as in `zrun.state.saves.saving:120`."""
+    switch: str | None
+    """The job field that turns this code off, as in `disable_hooks=state`, if there is one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +148,8 @@ class Failure:
     outage: str | None = None
     """What the script could not reach, if its exceptions show that: storage, server or timeout."""
     measurements: Measurements = field(default_factory=Measurements)
+    own_error: OwnError | None = None
+    """Set if the exception's innermost frame is zrun's. A lack of memory or a lost peer may still have caused it."""
 
     # The position in the data and in the steps
     step_data: str | None = None
@@ -185,6 +196,8 @@ class Failure:
     def batch_is_suspect(self) -> bool:
         """Whether the batch that the host was processing is a plausible cause."""
         if self.growth is not None:  # after a leak, any batch might have been the one to reach the limit
+            return False
+        if self.own_error is not None:
             return False
         # A device error points to this batch only if no earlier step's kernels can have caused it.
         if self.device_error_steps is not None:

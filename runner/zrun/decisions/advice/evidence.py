@@ -11,7 +11,7 @@ from typing import Final
 
 from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.diagnosis.failure import Failure
+from zrun.core.diagnosis.failure import Failure, OwnError
 from zrun.core.diagnosis.growth import Growth, Resource, Role
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_size
@@ -19,7 +19,7 @@ from zrun.decisions.advice.full_gpu import add_gpu_figures
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.advice.waits import add_wait, find_timeout
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.root_cause.classify import Weight, root_cause_weight, short_type, text_of
+from zrun.decisions.root_cause.classify import Weight, is_own_error, root_cause_weight, short_type, text_of
 from zrun.decisions.root_cause.disagreement import is_refused_by_ddp, ranks_disagree
 from zrun.decisions.root_cause.excerpt import raised_at
 from zrun.decisions.root_cause.formatting import find_call
@@ -82,6 +82,8 @@ def gather_evidence(job: Job, incident: Incident, verdict: Verdict, *, recurs: b
         _add_growth(evidence, failure.growth)
     if evidence.cause is Cause.GPU_MEMORY:
         add_gpu_figures(evidence, job, failure)
+    if failure.own_error is not None:
+        _add_own_error(evidence, job, failure.own_error)
     _add_failure(evidence, job, incident, failure)
     return evidence
 
@@ -92,6 +94,8 @@ def _find_cause(incident: Incident, verdict: Verdict) -> Cause:
         return Cause.OTHER
     if failure is not None and (exhausted := _find_exhausted(failure)) is not None:
         return exhausted
+    if failure is not None and is_own_error(failure):
+        return Cause.OWN_ERROR
     if ranks_disagree(verdict, incident.suspected, incident.roll):
         return Cause.OUT_OF_STEP
     if verdict.fault is FaultClass.HANG and find_timeout(incident) is not None:
@@ -181,6 +185,17 @@ def _add_growth(evidence: Evidence, growth: Growth) -> None:
     is_leak = growth.across_steps or growth.role is Role.LOADER or evidence.cause is not Cause.HOST_MEMORY
     evidence.signs.add(Sign.LEAK if is_leak else Sign.GREW_IN_PHASE)
     evidence.template_values["suspects"] = growth.advice()
+
+
+def _add_own_error(evidence: Evidence, job: Job, error: OwnError) -> None:
+    evidence.template_values["own_place"] = error["where"]
+    if (switch := error["switch"]) is None:
+        return
+    # The new value replaces the job's list, so it must repeat the hooks that are off already.
+    if switch.startswith("disable_hooks=") and job.spec is not None:
+        switch = ",".join([switch, *job.spec.disable_hooks])
+    evidence.signs.add(Sign.HAS_SWITCH)
+    evidence.template_values["switch"] = switch
 
 
 def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Failure) -> None:

@@ -162,6 +162,19 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
         ),
         Row(None, Sign.REPEATS, "fix the error{at}"),
     ),
+    Cause.OWN_ERROR: (
+        Row(
+            None,
+            Sign.HAS_SWITCH,
+            "report this error of zrun's ({own_place}), and turn that part off with `--set {switch}`",
+        ),
+        Row(
+            None,
+            None,
+            "report this error of zrun's ({own_place}), unless the script has given it a wrong value; no switch turns "
+            "that part off",
+        ),
+    ),
 }
 
 

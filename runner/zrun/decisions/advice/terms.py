@@ -26,6 +26,8 @@ class Cause(Enum):
     """A timeout that the script has set, and that no setting of zrun changes, ended a wait for other ranks."""
     HANG = auto()
     ERROR = auto()
+    OWN_ERROR = auto()
+    """zrun's own code has raised by mistake."""
     OTHER = auto()
 
 
@@ -63,6 +65,8 @@ class Sign(Enum):
     """A hang repeats, and a timeout of zrun's has ended it, without a proof such as a deadlock."""
     BAD_SAMPLE = auto()
     """The failure repeats, on a sample that is not known to be training data."""
+    HAS_SWITCH = auto()
+    """A job field turns off the code of zrun's that has raised."""
     NO_INODES = auto()
     FILE_TOO_LARGE = auto()
     REFUSED_BY_DDP = auto()

@@ -182,6 +182,15 @@ def find_disk_full_line(failure: Failure) -> str:
     return next((line.strip() for line in text_of(failure).splitlines() if _DISK_FULL.search(line)), "")
 
 
+def is_own_error(failure: Failure) -> bool:
+    """Return whether zrun's code has raised by mistake, and not for a lack of memory or space, an outage or a peer."""
+    if failure.own_error is None or failure.kind is not FailureKind.RAISED or failure.outage:
+        return False
+    if is_out_of_memory(failure) or is_disk_full(failure):
+        return False
+    return root_cause_weight(failure) is Weight.CAUSE
+
+
 def lost_loader_worker(failure: Failure) -> bool:
     """Return whether the rank lost the connection to its own DataLoader worker, not to a peer."""
     in_loader = "torch/utils/data/dataloader.py" in (failure.traceback or "")

@@ -61,6 +61,21 @@ def excerpt(traceback: str | None, most: int = FRAMES, *, where: str | None = No
     return [_format_frame(*frame) for frame in user_frames[-most:]]
 
 
+def excerpt_of_own_error(traceback: str | None, where: str | None) -> list[str]:
+    """Return the user's innermost frame, and then the last frames of all, which for an error of zrun's are its own."""
+    user_frames = excerpt(traceback, most=1, where=where)
+    last_frames = _root_frames(traceback or "")[len(user_frames) - FRAMES :]
+    lines = [_format_frame(_in_package(frame.file), *frame[1:]) for frame in last_frames]
+    return [line for line in user_frames if line not in lines] + lines
+
+
+def _in_package(file: str) -> str:
+    """Shorten the path of one of zrun's files to its part from `zrun/` on."""
+    _, separator, rest = file.rpartition("/zrun/")
+    is_ours = file.startswith(_ZRUN_DIRS) or "-packages/zrun/" in file
+    return f"zrun/{rest}" if separator and is_ours else file
+
+
 def library_call(traceback: str | None, where: str | None) -> str | None:
     """Return the function of a framework or another library in which the error arose, below the user's line."""
     frames = [(frame.file, frame.function) for frame in reversed(_root_frames(traceback or ""))]

@@ -109,7 +109,9 @@ def _describe_exhaustion(who: str, failure: Failure, evidence: Evidence) -> str:
 
 
 def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | None:
-    if failure.exception:
+    if evidence.cause is Cause.OWN_ERROR:
+        predicate = f"had an error in zrun's own code: {failure.describe()}"
+    elif failure.exception:
         predicate = f"raised {failure.describe()}"
     elif failure.kind is FailureKind.SIGNALED:
         predicate = f"{'were' if who.startswith('ranks') else 'was'} {failure.describe()}"

@@ -21,7 +21,8 @@ from zrun.decisions.advice.evidence import find_library_call
 from zrun.decisions.events import RankPath, Suspected
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.policy import Policy
-from zrun.decisions.root_cause.excerpt import excerpt
+from zrun.decisions.root_cause.classify import is_own_error
+from zrun.decisions.root_cause.excerpt import excerpt, excerpt_of_own_error
 from zrun.decisions.views.cause import describe_cause
 from zrun.decisions.views.cost import incident_cost, rounded
 from zrun.decisions.views.schema import IncidentDetail, IncidentEvidence, IncidentSummary
@@ -113,7 +114,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "description": description,
             "details": details,
             "paths": _path_views(incident),
-            "frames": excerpt(failure.traceback, where=failure.where) if failure else [],
+            "frames": _frames(failure) if failure else [],
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
             "growth": growth.to_dict() if growth is not None else None,
             "because": because,
@@ -137,6 +138,12 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
         }
     )
     return view
+
+
+def _frames(failure: Failure) -> list[str]:
+    if is_own_error(failure):
+        return excerpt_of_own_error(failure.traceback, failure.where)
+    return excerpt(failure.traceback, where=failure.where)
 
 
 def _after_step(job: Job, failure: Failure) -> int | None:

@@ -83,6 +83,7 @@ def build_failure(
         boundary=report.get("boundary"),
         measurements=_measurements(worker, report, uses_stack_dump=uses_stack_dump),
         outage=report.get("outage"),
+        own_error=report.get("own_error"),
     )
     return _correct_blamed_data(failure, worker, report)
 
@@ -152,6 +153,9 @@ def _correct_blamed_data(failure: Failure, worker: WorkerRecord, report: RankEve
     # Every rank raises for a bad loss, even if another rank's samples have caused it.
     if failure.code == ErrorCode.BAD_LOSS:
         failure = replace(failure, data=None)
+    # No step is skipped for an error of zrun's.
+    if failure.own_error is not None:
+        failure = replace(failure, step_data=None)
     failure = _locate_device_error(failure, worker.last_gpu_sync)
     # If a leak has used up a resource, such as memory or open files, that takes the blame instead of the data.
     failure = blame_growth(failure, report.get("shortages") or worker.post_mortem.shortages)
