@@ -27,7 +27,7 @@ _MODULES = {
 }
 
 
-def _shorten_search_for_hooks():
+def shorten_search_for_hooks():
     """Each hook looks for its function in all modules, which would take half of an attempt's time."""
     targets = {hook.target.rpartition(".")[2] for feature in FEATURES.values() for hook in feature.hooks}
     modules = {
@@ -45,7 +45,7 @@ def main():
     for layer in (zrun.watch, zrun.restart):
         modules += [module.name for module in pkgutil.walk_packages(layer.__path__, f"{layer.__name__}.")]
     fork_server.preload(modules)
-    _shorten_search_for_hooks()
+    shorten_search_for_hooks()
     importlib.import_module("zrun.state.memory.cadence")._MIRROR_S = 0.0  # each step may get a snapshot
 
     # These two record the script's modules. They save no work, and write at times that differ from run to run.

@@ -48,6 +48,11 @@ class BadSteps:
         self._quarantined_steps = frozenset(filter(is_ordinal_id, rank.settings.quarantined))
         """The entries of the quarantine that name a step, such as `s000012`."""
 
+    @property
+    def is_optional(self) -> bool:
+        """Whether its hooks only report errors. A step that the other ranks skip must be skipped here too."""
+        return not self._quarantined_steps
+
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
         """Start a training on `world_size` ranks. `find_obstacle` says why it cannot skip a step."""
         rank = self._rank

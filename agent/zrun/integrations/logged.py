@@ -67,14 +67,15 @@ class LoggedValues:
     def begin(self, world_size: int, find_obstacle: Callable[[], str | None]) -> None:
         """Start applying the rules for bad steps and losses to a training. See `BadSteps.begin`."""
         # A tuner's trials may have left losses in the queue. Deliver them now, so that they do not count for step 1.
-        self.observers.call_guarded(self._flush, wait=self._rank.settings.on_bad_loss != "off")
-        self.observers.call_guarded(bad_steps_of(self._rank).begin, world_size, find_obstacle)
-        self.bad_losses.begin(world_size)
+        self.observers.guard.call(self._flush, wait=self._rank.settings.on_bad_loss != "off")
+        self.observers.guard.call(bad_steps_of(self._rank).begin, world_size, find_obstacle)
+        if self._rank.settings.on_bad_loss != "off":  # the job has asked for it, so it has no guard
+            self.bad_losses.begin(world_size)
 
     def check_step(self, global_step: int) -> None:
         """Apply `data.on_bad_loss`, if it is set. Only then does the host wait. Raises BadLossError on every rank."""
         if self.bad_losses.active:
-            self.bad_losses.check(global_step, partial(self.observers.call_guarded, self.finish))
+            self.bad_losses.check(global_step, partial(self.observers.guard.call, self.finish))
 
     def finish(self, *_: Any, **__: Any) -> None:
         """Deliver the last values. Call it when a loop has ended."""

@@ -33,10 +33,10 @@ def install(patches: Patches, rank: RankContext) -> None:
     local_rank = env.get("LOCAL_RANK", "0")
     if not run_dir or not hasattr(torch.compiler, "save_cache_artifacts"):
         return
-    guard = Guard("the shared compile cache", rank.warn)
+    guard = patches.guard
     name = f"torch-{torch.__version__}-{torch.backends.cpu.get_cpu_capability()}-{local_rank}.bin"
     bundle = Bundle(_locate(name), guard)
-    patches.observe("compile_fx", lambda *_, **__: bundle.before_compile(), guard)
+    patches.observe("compile_fx", lambda *_, **__: bundle.before_compile())
     save_if_changed = guard.wrap(bundle.save_if_changed)
 
     def choose_saver() -> None:

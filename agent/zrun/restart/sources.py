@@ -17,7 +17,6 @@ from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.restart.source_record import Sources
 from zrun.restart.verify.results import FoundRisk, Risk
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
@@ -37,26 +36,25 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
     """
     if not env.get(env.RUN_DIR) or rank.heartbeat is None:
         return
-    with Guard("the source file audit", rank.warn):
-        # Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`.
-        named_files = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
-        # Each rank may create many files of its own, such as shards, so only rank 0 marks those that are new.
-        rank_sources = Sources(_locate(rank), named_files, marks_new_files=rank.rank == 0)
-        # This comes first, or it would take what the other listeners write for files of the script.
-        rank.join_listeners.insert(0, lambda: rank_sources.move_to(_locate(rank), marks_new_files=rank.rank == 0))
-        _on_any_rank[:] = [rank_sources]
-        if env.of_rank("LOCAL_RANK", "0") != "0":
-            return
+    # Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`.
+    named_files = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
+    # Each rank may create many files of its own, such as shards, so only rank 0 marks those that are new.
+    rank_sources = Sources(_locate(rank), named_files, marks_new_files=rank.rank == 0)
+    # This comes first, or it would take what the other listeners write for files of the script.
+    rank.join_listeners.insert(0, lambda: rank_sources.move_to(_locate(rank), marks_new_files=rank.rank == 0))
+    _on_any_rank[:] = [rank_sources]
+    if env.of_rank("LOCAL_RANK", "0") != "0":
+        return
 
-        edited = rank_sources.detect_edited_files()
-        _edited[:] = edited
-        if "code" not in rank.settings.allow_changed:
-            for file in edited:
-                FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
-        # Scripts and settings files on the command line are recorded at once, whether or not Python opens them.
-        rank_sources.add(name for name in named_files if name.endswith(_ARGUMENT_SUFFIXES))
-        rank.pollers.append(rank_sources.poll)
-        _on_first_rank[:] = [rank_sources]
+    edited = rank_sources.detect_edited_files()
+    _edited[:] = edited
+    if "code" not in rank.settings.allow_changed:
+        for file in edited:
+            FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
+    # Scripts and settings files on the command line are recorded at once, whether or not Python opens them.
+    rank_sources.add(name for name in named_files if name.endswith(_ARGUMENT_SUFFIXES))
+    rank.pollers.append(rank_sources.poll)
+    _on_first_rank[:] = [rank_sources]
 
 
 def _locate(rank: RankContext) -> Path:
@@ -93,4 +91,4 @@ def install(patches: Patches, rank: RankContext) -> None:
             # Settings are read during the set-up. An edit of a file that is first read after step 1 goes unnoticed.
             _on_first_rank[0].note_file_read(os.fsdecode(name))
 
-    patches.on_audit_events(Guard("the audit of settings files", rank.warn).wrap(audit))
+    patches.on_audit_events(audit)

@@ -44,10 +44,10 @@ def install(patches: Patches, rank: RankContext) -> None:
                 pause = stack.enter_context(_watchdog_paused(rank.heartbeat))
                 if debugger.use_rawinput:  # otherwise it has its own streams, as a remote debugger does
                     stack.enter_context(_redirected(debugger, TerminalStream(channel, pause)))
-                    stack.callback(observers.call_guarded, channel.send, left=True)
+                    stack.callback(observers.guard.call, channel.send, left=True)
             return original(debugger, *args, **kwargs)
 
-    patches.around("Pdb.interaction", interaction)
+    patches.around("Pdb.interaction", interaction, optional=True)
 
 
 @contextmanager

@@ -12,11 +12,13 @@ from types import ModuleType
 from typing import Final
 
 from zrun.core.hooks import dynamo, patches
+from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.table import FEATURES, Feature
 from zrun.core.ipc.heartbeat import Flag
-from zrun.watch.guard import Guard, summarize
+from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.process.library_versions import adapt_to_torch, warn_if_untested
+from zrun.watch.rank.attendance import Attendance
 from zrun.watch.rank.context import RankContext
 
 _NO_STEPS: Final = "steps is off, so hangs are not detected until a framework or Session reports a step"
@@ -88,6 +90,9 @@ def _when_loaded(name: str, call: Callable[[ModuleType], object]) -> None:
 def _install_and_remember(rank: RankContext, feature: Feature, module: ModuleType) -> None:
     if (feature_patches := install_feature(rank, feature, module)) is not None:
         _installed.append(feature_patches)
+    elif feature.collective and patches.has_failed(feature.name):
+        with Guard("the report of a missing feature to the other ranks", rank.warn):
+            rank.part(Attendance).report_absence(resumes=feature.layer is Layer.STATE)
 
 
 def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> patches.Patches | None:
@@ -101,7 +106,7 @@ def install_feature(rank: RankContext, feature: Feature, module: ModuleType) -> 
     def switch_off(error: Exception) -> None:
         if feature_patches is not None:
             feature_patches.remove()
-        patches.switch_off(feature.name, f"of an error ({summarize(error)})")
+        patches.switch_off_after(feature.name, error)
 
     feature_patches: patches.Patches | None = None
     with Guard.with_error_handler(switch_off):

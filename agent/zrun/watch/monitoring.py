@@ -40,9 +40,10 @@ def start(rank: RankContext) -> None:
     atexit.register(watcher.stop)
 
     if folder is not None:
-        flight_dump = FlightDump(rank, spool_file(rank, "flight"))
-        rank.pollers.append(flight_dump.poll)
-        rank.join_listeners.append(lambda: flight_dump.move_to(spool_file(rank, "flight")))
+        with Guard("flight recorder dump", rank.warn):
+            flight_dump = FlightDump(rank, spool_file(rank, "flight"))
+            rank.pollers.append(flight_dump.poll)
+            rank.join_listeners.append(lambda: flight_dump.move_to(spool_file(rank, "flight")))
     script_kinds_of(rank).watch()
     if stacks is not None:
         stacks.arm()

@@ -12,7 +12,6 @@ from zrun.core.hooks.dynamo import Observation, Observer
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
 from zrun.watch.errors import report
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.framework import framework_steps_of
 from zrun.watch.steps.optimizers import optimizer_steps_of
@@ -27,7 +26,7 @@ class Observers:
         self.training = training_of(rank)
         self.optimizer_steps = optimizer_steps_of(rank)
         self.framework_steps = framework_steps_of(rank)
-        self.guard = Guard(patches.feature.name, rank.warn)
+        self.guard = patches.guard
         self._patches = patches
 
     def is_hook_enabled(self, target: str) -> bool:
@@ -35,7 +34,7 @@ class Observers:
 
     def attach(self, target: str, observer: Observer) -> None:
         """Observe the target under the feature's guard. See `Patches.observe`."""
-        self._patches.observe(target, observer, self.guard)
+        self._patches.observe(target, observer)
 
     def in_phase(self, phase: Phase, name: str, /, *_: Any, **__: Any) -> Observation:
         """An observer that reports a call as a phase, such as an evaluation, and then returns to the previous phase."""
@@ -90,12 +89,3 @@ class Observers:
             self.optimizer_steps.ignore_steps = False
 
         self.attach(target, ignore)
-
-    def call_guarded(self, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
-        """Call `function` unless the feature is off. An error turns the feature off, unless it is for the script."""
-        try:
-            if not self.guard.disabled:
-                function(*args, **kwargs)
-        except Exception as error:
-            if not self.guard.absorbs(error):
-                raise

@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from types import CodeType
 from typing import Final
 
+from zrun.core.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 RUNNER: Final = "zrun.worker.script"
@@ -14,7 +15,8 @@ RUNNER: Final = "zrun.worker.script"
 class ScriptHooks:
     """A layer's `install` adds to these, and the bootstrap uses them in the order in which they stand here."""
 
-    def __init__(self, _rank: RankContext) -> None:
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
         self.prepare_callbacks: list[Callable[[list[str]], object]] = []
         """Called with the script's own arguments, once the features of the hook table are installed."""
         self.extra_arguments: Callable[[], list[str]] = list
@@ -33,6 +35,23 @@ class ScriptHooks:
         """Gets the error that has ended the script, if any. Returns the error to report in its place, if any."""
         self.error_callbacks: list[Callable[[BaseException], object]] = []
         """Called with the script's error, before that is reported."""
+
+    def find_replacement(self, error: BaseException | None) -> BaseException | None:
+        """Call `replace_error`. If that fails, the script's own outcome stands."""
+        return Guard("the check of the script's end", self._rank.warn).call(self.replace_error, error)
+
+    def report_error(self, error: BaseException) -> None:
+        """Call the `error_callbacks`. None of them can keep the error from being reported."""
+        for callback in self.error_callbacks:
+            Guard("a reaction to the script's error", self._rank.warn).call(callback, error)
+
+    def fail_at_start(self, error: Exception) -> None:
+        """Raise `error` just before the script starts. During its own start, a rank cannot report an error yet."""
+
+        def fail(_arguments: list[str]) -> None:
+            raise error
+
+        self.prepare_callbacks.insert(0, fail)
 
 
 def script_hooks_of(rank: RankContext) -> ScriptHooks:

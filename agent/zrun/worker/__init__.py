@@ -29,9 +29,13 @@ def __getattr__(name: str) -> "Any":
         api_used()  # a script that uses this API gets the job's seed, even if the scan of its source has missed the use
 
     if name == "Session":
+        from zrun.core.guard import Guard
+        from zrun.watch.rank.context import current_rank
         from zrun.worker.startup.launcher_variables import protect_snapshots
 
-        protect_snapshots()  # changes how NCCL's errors are handled, so that a snapshot at a fault has no partial data
+        # This changes how NCCL's errors are handled, so that a snapshot at a fault has no partial data.
+        with Guard("the setting of NCCL's error handling", lambda warning: current_rank().warn(warning)):
+            protect_snapshots()
         from zrun.state.session.session import Session
 
         return Session

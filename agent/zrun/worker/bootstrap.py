@@ -16,7 +16,8 @@ from functools import partial
 from pathlib import Path
 
 from zrun.core import env
-from zrun.core.hooks.layers import layers_in_use
+from zrun.core.guard import RestoreGuard
+from zrun.core.hooks.layers import Layer, layers_in_use
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.strings.secret_references import reveal_variables, reveal_words
@@ -82,7 +83,8 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         if not rank.settings.observe:
             seeds.seed_script(rank, arguments)
         for start in hooks.start_callbacks:
-            start(arguments)
+            with Guard(f"{getattr(start, 'func', start).__module__} at the script's start", rank.warn):
+                start(arguments)
         rank.enter_phase(Phase.SETUP)
         _prepare_imports(rank, hide_preloaded)
 
@@ -91,7 +93,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
                 layers.enter_context(context)
             script()
         # The script has returned without an error, but a layer may still object, as to a refused resume.
-        if refusal := hooks.replace_error(None):
+        if refusal := hooks.find_replacement(None):
             raise refusal  # noqa: TRY301 - it ends the script like an error of its own
     except BaseException as error:  # report every exception before the process exits
         # `handle_uncaught` reports and prints the error, and returns the SystemExit or KeyboardInterrupt to exit with.
@@ -135,6 +137,14 @@ def _start_rank(arguments: list[str]) -> RankContext:
     rank, folder = arm()  # maps the heartbeat block, and opens the event file in the attempt's `folder`, if any
     rank.note(RankEventKind.STARTED, pid=os.getpid(), python=sys.version.split()[0], argv=arguments)
 
+    try:
+        _install_layers(rank, folder)
+    except Exception as error:
+        script_hooks_of(rank).fail_at_start(error)
+    return rank
+
+
+def _install_layers(rank: RankContext, folder: Path | None) -> None:
     if folder is not None:
         _connect_output(rank, folder)
     output.unbuffer()
@@ -146,11 +156,14 @@ def _start_rank(arguments: list[str]) -> RankContext:
         rank.script_caller = main.__code__  # the frame at which the user's part of a stack ends
         atexit.register(script_globals.release_at_teardown)
     for layer in layers_in_use(rank.settings.disable_hooks, observe=rank.settings.observe):
-        importlib.import_module(f"zrun.{layer}").install(rank)
+        guard = RestoreGuard(f"the start of the layer {layer.value}", rank.warn)
+        # A first attempt can do without the later layers. A restart needs them to resume.
+        guard.is_restoring = layer is Layer.WATCH or rank.attempt > 1
+        with guard:
+            importlib.import_module(f"zrun.{layer}").install(rank)
     if has_agent:
         # Install all layers' hooks together, so that wrappers of one function nest in the order of the hook table.
         hook_installer.install(rank)
-    return rank
 
 
 def _connect_output(rank: RankContext, folder: Path) -> None:
@@ -186,9 +199,10 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     host.prepare(arguments)
     hooks = script_hooks_of(rank)
     # The script may leave the training to child processes. Watch for that, so that its wait is not taken for a hang.
-    children = ScriptChildren(rank, hooks.workers_have_stepped)
-    rank.pollers.append(host.unless_launching(children.poll))
-    rank.pollers.append(children.poll_wait)
+    with Guard("following of the script's children", rank.warn):
+        children = ScriptChildren(rank, hooks.workers_have_stepped)
+        rank.pollers.append(host.unless_launching(children.poll))
+        rank.pollers.append(children.poll_wait)
     # After a restart, the extra arguments are the job's `restart.args`.
     return [*arguments, *reveal_words(hooks.extra_arguments(), env.snapshot())]
 

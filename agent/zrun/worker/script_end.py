@@ -102,10 +102,10 @@ def _find_zruns_error(rank: RankContext, host: Host, error: BaseException) -> Ba
     an error that has zrun remove the obstacle and start the script again.
     """
     if _has_finished(error):
-        return script_hooks_of(rank).replace_error(error)
+        return script_hooks_of(rank).find_replacement(error)
     if errors_report.is_failure(error):
         # The host has an error for a command that has failed after it ran a launcher, and so must not be restarted.
-        return host.failure() or script_hooks_of(rank).replace_error(error)
+        return host.failure() or script_hooks_of(rank).find_replacement(error)
     return None  # the agent has ended the rank
 
 
@@ -118,8 +118,7 @@ def _report_exit(rank: RankContext, error: BaseException) -> None:
         errors_report.send_evidence(rank, error)
         report_finished(rank, errors_report.exit_code_of(error))
     elif errors_report.is_failure(error) and not rank.is_forked_child:  # a fork's failure is not the rank's
-        for listener in script_hooks_of(rank).error_callbacks:
-            listener(error)
+        script_hooks_of(rank).report_error(error)
         errors_report.send_final(rank, error, partial(_flush_files, rank, error))
         errors_report.write_error_file(error)
 

@@ -3,10 +3,10 @@
 import functools
 from collections.abc import Callable
 from types import TracebackType
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from zrun.core.diagnosis.script_errors import is_for_script
-from zrun.core.errors import message_of
+from zrun.core.errors import ZrunError, message_of
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -64,6 +64,62 @@ class Guard:
                 return None
 
         return guarded
+
+    def call(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T | None:
+        """Call `function` as `wrap(function)` would."""
+        try:
+            return None if self.disabled else function(*args, **kwargs)
+        except Exception as error:
+            if not self.absorbs(error):
+                raise
+            return None
+
+    def around(self, hook: Callable[..., Any]) -> Callable[..., Any]:
+        """Guard a hook that is called as `hook(original, ...)`, and without which that call is still right.
+
+        If the hook's own code fails, the call has the outcome that `original` has had, or is made now if it was not.
+        A ZrunError is raised on purpose, and stands.
+        """
+
+        def guarded(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            if self.disabled:
+                return original(*args, **kwargs)
+            results: list[Any] = []
+            errors: list[BaseException] = []
+
+            def record(*args: Any, **kwargs: Any) -> Any:
+                errors.clear()  # the hook may repeat a call that has failed
+                try:
+                    results[:] = [original(*args, **kwargs)]
+                except BaseException as error:
+                    errors.append(error)
+                    raise
+                return results[0]
+
+            try:
+                try:
+                    return hook(record, *args, **kwargs)
+                except Exception as error:
+                    is_of_original = bool(errors) and error is errors[0]
+                    if is_of_original or isinstance(error, ZrunError) or not self.absorbs(error):
+                        raise
+                # This follows the `except` clause, so that the hook's error is not the context of the script's.
+                if errors:
+                    raise errors[0]
+                return results[0] if results else original(*args, **kwargs)
+            finally:
+                errors.clear()  # the exception's traceback refers to this frame
+
+        return guarded
+
+
+class RestoreGuard(Guard):
+    """A guard around code that is optional, except while it `is_restoring`. A ZrunError stands in any case."""
+
+    is_restoring = False
+
+    def absorbs(self, error: BaseException) -> bool:
+        return not self.is_restoring and not isinstance(error, ZrunError) and super().absorbs(error)
 
 
 def summarize(error: Exception) -> str:

@@ -38,7 +38,7 @@ job and keeps its logs. [A few things](changes.md#inside-a-rank) cannot be turne
 
 ## When a hook is off or fails
 
-If a hook's target is missing or has other parameters, or an observing hook raises, the rank warns once and trains on
+If a hook's target is missing or has other parameters, or an optional hook raises, the rank warns once and trains on
 without the hook. A feature that lacks a required hook is off, and so are the features that need it.
 
 If the hook that reports an evaluation or a save is off, that evaluation or save looks like a slow step. The watchdog

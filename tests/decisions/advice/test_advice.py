@@ -277,7 +277,8 @@ def test_every_field_of_the_table_is_one_that_the_evidence_supplies():
     texts = [row.text for rows in TABLE.values() for row in rows]
     used = {name for text in texts for _, name, _, _ in string.Formatter().parse(text) if name}
     assert used == {
-        *["at", "suspects", "grown", "usual", "others", "allowed", "option", "step", "workers", "timeout", "setting"]
+        *["at", "suspects", "grown", "usual", "others", "allowed", "option", "step", "workers", "timeout", "setting"],
+        *["own_place", "switch"],
     }
 
 
@@ -300,3 +301,36 @@ def test_the_advice_names_a_line_only_if_that_line_has_raised(failure, has_raise
     job = fails(running(), 1, failure).job
     expected = "fix the error at train.py:10" if has_raised else "fix the error"
     assert advise(job, job.incidents[0], recurs=True) == expected
+
+
+def own_error(switch="disable_hooks=state", **more):
+    frames = [("/project/train.py", "main"), (f"{SITE}/transformers/trainer.py", "train")]
+    frames += [(f"{SITE}/zrun/state/saves/saving.py", name) for name in ("save", "_request", "_plan", "_choose")]
+    facts = {"where": "zrun.state.saves.saving:10", "switch": switch}
+    return raised(1, "KeyError", **{"message": "'x'", "traceback": trace(*frames), "own_error": facts} | more)
+
+
+def test_an_error_of_zruns_is_called_so_with_its_frames_and_its_switch():
+    sentence, advice, text = until_failed(own_error())
+    assert sentence == "rank 1 had an error in zrun's own code: KeyError: 'x'"
+    assert advice.endswith("(zrun.state.saves.saving:10), and turn that part off with `--set disable_hooks=state`")
+    assert "train.py:10 in main" in text
+    assert " zrun/state/saves/saving.py:10 in _choose" in text
+
+
+def test_the_switch_keeps_the_hooks_that_are_off_already():
+    play = running(spec_of(disable_hooks=["wandb"]))
+    assert "`--set disable_hooks=state,wandb`" in until_failed(own_error(), play=play)[1]
+
+
+def test_a_part_without_a_switch_may_have_got_a_wrong_value():
+    assert "unless the script has given it a wrong value" in once(own_error(switch=None))[1]
+
+
+@pytest.mark.parametrize(
+    "message",
+    ["DefaultCPUAllocator: can't allocate memory", "No space left on device", "Connection closed by peer [10.0.0.2]"],
+)
+def test_memory_storage_and_peers_are_not_zruns_errors_even_in_its_frames(message):
+    sentence, advice, _ = once(replace(own_error(message=message), exception="RuntimeError"))
+    assert "zrun's" not in sentence + advice

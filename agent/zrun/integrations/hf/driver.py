@@ -8,7 +8,8 @@ start of the next epoch. A resume from that state has three stages:
 3. At Trainer's first read, the loader returns to the saved batch (seeking.py).
 
 To *step aside* is to stop saving zrun's state while the training goes on. That follows if the loop is unlike Trainer's
-own, and after any error inside `managed.guard`. An error inside `managed.restoring()` ends the attempt instead.
+own, and after an error. During a restore, an error ends the attempt instead (restart/resume/guards.py), and one inside
+`managed.restoring()` also counts against the saved state.
 """
 
 import inspect
@@ -30,6 +31,7 @@ from zrun.integrations.hf.save_adapter import TrainerSaves
 from zrun.integrations.hf.seeking import BatchSeek
 from zrun.integrations.hf.stub import StubCheckpoint
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.source import Saved
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.loader_workers import OtherLoaders
@@ -40,18 +42,19 @@ from zrun.state.resume.state_sequence import earlier_obstacle
 from zrun.state.tensors import allowance
 
 
-def create(patches: Patches, trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None":
+def create(
+    patches: Patches, trainer: Any, files: FrameworkCheckpoints, guards: TrainingGuards, *, has_callback: bool
+) -> "ManagedLoop | None":
     """Return the loop of this call of `train`, or None if zrun keeps no state of it."""
     managed = ManagedTraining(files, trainer.args.world_size)
     if managed.active:
-        with managed.guard:
-            # Tell zrun's memory budget whether Trainer's saves gather the optimizer's state on a host.
-            allowance.expect_saves(in_shards=_saves_shards(trainer))
-            if (obstacle := parts.find_obstacle(trainer) or earlier_obstacle()) is not None:
-                managed.step_aside(obstacle)
+        # Tell zrun's memory budget whether Trainer's saves gather the optimizer's state on a host.
+        allowance.expect_saves(in_shards=_saves_shards(trainer))
+        if (obstacle := parts.find_obstacle(trainer) or earlier_obstacle()) is not None:
+            managed.step_aside(obstacle)
     if not managed.active:
         return None
-    loop = ManagedLoop(trainer, managed, patches, has_callback=has_callback)
+    loop = ManagedLoop(trainer, managed, patches, guards, has_callback=has_callback)
     files.get_sample_position = loop.position.locate_checkpoint
     return loop
 
@@ -73,9 +76,13 @@ class ManagedLoop:
     `has_callback` means that the script uses ZrunCallback, which makes the extra saves itself.
     """
 
-    def __init__(self, trainer: Any, managed: ManagedTraining, patches: Patches, *, has_callback: bool) -> None:
+    def __init__(
+        self, trainer: Any, managed: ManagedTraining, patches: Patches, guards: TrainingGuards, *, has_callback: bool
+    ) -> None:
         self.trainer = trainer
         self.managed = managed
+        self.guard = guards.state
+        """Every call of a method goes through it."""
         self._has_callback = has_callback
         self._load_patches = Patches(patches.feature, patches.module)
         """The hooks on Trainer's functions for loading, until the training begins."""
@@ -301,10 +308,9 @@ class ManagedLoop:
 
     def before_logging(self, *args: Any, **kwargs: Any) -> None:
         """Follow the running loss. The arguments are those of `_maybe_log_save_evaluate`."""
-        with self.managed.guard:
-            self._loop_state.follow_loss(args[0] if args else kwargs["tr_loss"])
-            if self._attributes.state is not None and self.managed.active:
-                self._attributes.state.step_ended()
+        self._loop_state.follow_loss(args[0] if args else kwargs["tr_loss"])
+        if self._attributes.state is not None and self.managed.active:
+            self._attributes.state.step_ended()
 
     def framework_saves(self) -> None:
         """Keep the position for the checkpoint that Trainer is about to write, unless its step number tells all."""

@@ -9,7 +9,7 @@ The callback handler is wrapped, so the script's list of callbacks is unchanged.
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,7 @@ from zrun.watch.steps.framework import FrameworkSteps
 if TYPE_CHECKING:
     from zrun.integrations.hf.driver import ManagedLoop
     from zrun.integrations.hf.train_call import CreateLoop, TrainCall
+    from zrun.restart.resume.guards import TrainingGuards
 
 _Original = Callable[..., Any]
 
@@ -42,8 +43,8 @@ class _Features:
     """A TrainCall chooses where one call of `train()` resumes."""
     create_loop: "CreateLoop | None" = None
     """Creates the ManagedLoop that saves and restores zrun's state during that call."""
-    retention: Callable[[Any], AbstractContextManager[None]] | None = None
-    """Surrounds a save of that trainer, so that it does not take one of zrun's extra saves for its best checkpoint."""
+    retention: _Original | None = None
+    """The wrapper that keeps a save from taking one of zrun's extra saves for the best checkpoint."""
     calls: list["TrainCall"] = field(default_factory=list)
     """The calls of `train` in progress. Nothing is stored on a trainer, because scripts copy and pickle it."""
     patches: dict[str, Patches] = field(default_factory=dict)
@@ -101,14 +102,16 @@ def _call_of(owner: Any) -> "TrainCall | None":
 
 def _loop_of(owner: Any) -> "ManagedLoop | None":
     """Return the loop that keeps zrun's state for a trainer or its callback handler, or None if zrun keeps none."""
-    call = _call_of(owner)
-    return None if call is None else call.loop
+    for call in features.calls:  # as in `_call_of`, whose call would add to every step
+        if owner is call.trainer or owner is call.trainer.callback_handler:
+            return call.loop
+    return None
 
 
 def _report(event: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
     """Report progress by calling `event(steps, *args, **kwargs)` with the rank's FrameworkSteps, under a Guard."""
     if features.steps is not None:
-        features.steps.call_guarded(event, features.steps.framework_steps, *args, **kwargs)
+        features.steps.guard.call(event, features.steps.framework_steps, *args, **kwargs)
 
 
 def _train_began(steps: FrameworkSteps, handler: Any, _args: Any, state: Any, *_: Any, **__: Any) -> None:
@@ -148,10 +151,24 @@ def _outermost(wrapper: _Original) -> _Original:
 # Before the first step
 
 
-def _train(original: _Original, trainer: Any, /, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+def _train(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    assert features.call_class is not None
+    guards = features.call_class.create_guards(trainer)
+    return guards.checkpoints.around(partial(_follow_training, guards))(original, trainer, *args, **kwargs)
+
+
+def _follow_training(
+    guards: "TrainingGuards",
+    original: _Original,
+    trainer: Any,
+    /,
+    resume_from_checkpoint: Any = None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
     assert features.call_class is not None
     _wrap_replaced_methods()
-    call = features.call_class(trainer, resume_from_checkpoint, features.create_loop)
+    call = features.call_class(trainer, resume_from_checkpoint, features.create_loop, guards)
     # `running` chooses the checkpoint that Trainer is to load, and lists the call in `calls` while it lasts.
     with call.running(features.calls) as checkpoint, _wrapping_overridden_step(type(trainer)):
         return original(trainer, checkpoint, *args, **kwargs)
@@ -178,7 +195,7 @@ def _wrapping_overridden_step(trainer_class: type) -> Iterator[None]:
 def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Load a checkpoint that has only a PEFT adapter from `add_adapter`, which Trainer saves but cannot load."""
     call = _call_of(trainer)
-    if call is not None and (folder := call.adapter_checkpoint()) is not None:
+    if call is not None and (folder := call.guards.checkpoints.call(call.adapter_checkpoint)) is not None:
         return call.load_adapter(folder)
     return original(trainer, *args, **kwargs)
 
@@ -189,7 +206,8 @@ def _set_initial_training_values(original: _Original, trainer: Any, /, *args: An
     values = original(trainer, *args, **kwargs)
     if (call := _call_of(trainer)) is not None:
         # The method's arguments are the TrainingArguments and the loader.
-        values = call.plan(values, args[1] if len(args) > 1 else kwargs.get("dataloader"))
+        with call.guards.checkpoints:
+            values = call.plan(values, args[1] if len(args) > 1 else kwargs.get("dataloader"))
     return values
 
 
@@ -199,21 +217,22 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
     call = _call_of(handler)
     loop = _loop_of(handler)
     if loop is not None:
-        loop.wrap_reads(_get_batch_samples)  # also hook a subclass's override of `get_batch_samples`
-        loop.restore()
+        loop.guard.call(loop.wrap_reads, _get_batch_samples)  # also hook a subclass's override of `get_batch_samples`
+        loop.guard.call(loop.restore)
     if call is not None:
-        call.model_loaded()  # verifies the loaded weights
+        call.guards.checkpoints.call(call.model_loaded)  # verifies the loaded weights
 
     control = original(handler, *args, **kwargs)
     if call is not None:
-        call.track_models()  # watches for state that Trainer's checkpoints omit, such as a second model
+        # This watches for state that Trainer's checkpoints omit, such as a second model.
+        call.guards.checkpoints.call(call.track_models)
     _report(_train_began, handler, *args, **kwargs)
     # Each event of the handler gets the TrainingArguments, the TrainerState and the TrainerControl, in this order.
     if features.metrics is not None and args:
         why_steps_cannot_be_skipped = partial(skipped_steps.find_obstacle, *args[:2])
         features.metrics.begin(args[0].world_size, why_steps_cannot_be_skipped)
     if loop is not None:
-        loop.training_began()  # undoes what the callbacks have done to restored attributes
+        loop.guard.call(loop.training_began)  # undoes what the callbacks have done to restored attributes
     return control
 
 
@@ -223,10 +242,10 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
 def _on_epoch_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
     loop = _loop_of(handler)
     if loop is not None:
-        loop.before_epoch()  # the safe point of an epoch's last step
+        loop.guard.call(loop.before_epoch)  # the safe point of an epoch's last step
     control = original(handler, *args, **kwargs)
     if loop is not None:
-        loop.epoch_began()
+        loop.guard.call(loop.epoch_began)
     return control
 
 
@@ -234,7 +253,9 @@ def _on_epoch_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
 def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Begin a step. Trainer is about to read all of its batches from `args[0]`, the epoch's iterator."""
     if args and isinstance(args[0], Iterator) and (loop := _loop_of(trainer)) is not None:
-        args = (loop.before_read(args[0]), *args[1:])  # the safe point of the previous step
+        batches = loop.guard.call(loop.before_read, args[0])  # the safe point of the previous step
+        if batches is not None:
+            args = (batches, *args[1:])
     # Another feature may have installed this shared wrapper, so check that trainer-steps uses it too.
     if features.steps is not None and features.steps.is_hook_enabled("Trainer.get_batch_samples"):
         _report(_step_began, trainer.args, trainer.state)
@@ -242,8 +263,11 @@ def _get_batch_samples(original: _Original, trainer: Any, /, *args: Any, **kwarg
 
 
 def _on_step_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if (loop := _loop_of(handler)) is not None:
-        loop.batches_read()
+    if (call := _call_of(handler)) is not None:
+        if (loop := call.loop) is not None:
+            loop.guard.call(loop.batches_read)
+        if not call.is_training:
+            call.guards.checkpoints.call(call.first_batches_read)
     _report(_batches_read, *args, **kwargs)
     return original(handler, *args, **kwargs)
 
@@ -260,10 +284,10 @@ def _on_step_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any
 def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     loop = _loop_of(trainer)
     if loop is not None:
-        loop.before_logging(*args, **kwargs)
+        loop.guard.call(loop.before_logging, *args, **kwargs)
     result = original(trainer, *args, **kwargs)
     if loop is not None:
-        loop.after_logging()
+        loop.guard.call(loop.after_logging)
     if trainer.control.should_training_stop:
         _report(FrameworkSteps.on_loop_left)
     return result
@@ -273,11 +297,13 @@ def _maybe_log_save_evaluate(original: _Original, trainer: Any, /, *args: Any, *
 def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     call = _call_of(trainer)
     if (loop := _loop_of(trainer)) is not None:
-        loop.framework_saves()  # keeps the position in the data for this checkpoint
-    keeping_best = nullcontext() if features.retention is None else features.retention(trainer)
-    recording = nullcontext() if call is None else call.saving()
-    with keeping_best, recording:
-        return original(trainer, *args, **kwargs)
+        loop.guard.call(loop.framework_saves)  # keeps the position in the data for this checkpoint
+
+    def save(trainer: Any) -> Any:
+        write = partial(original, trainer, *args, **kwargs)
+        return write() if call is None else call.guards.checkpoints.around(call.record_save)(write)
+
+    return save(trainer) if features.retention is None else features.retention(save, trainer)
 
 
 # After the last step
@@ -286,15 +312,15 @@ def _save_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kwargs:
 @_outermost
 def _load_best_model(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (loop := _loop_of(trainer)) is not None:
-        loop.finish()  # takes the last snapshot, before the best weights replace the last ones
+        loop.guard.call(loop.finish)  # takes the last snapshot, before the best weights replace the last ones
     return original(trainer, *args, **kwargs)
 
 
 def _on_train_end(original: _Original, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
     if features.metrics is not None and features.metrics.observers.is_hook_enabled("CallbackHandler.on_train_end"):
-        features.metrics.observers.call_guarded(features.metrics.finish)
+        features.metrics.observers.guard.call(features.metrics.finish)
     if (loop := _loop_of(handler)) is not None:
-        loop.finish()
+        loop.guard.call(loop.finish)
     control = original(handler, *args, **kwargs)
     _report(FrameworkSteps.on_train_end)
     return control

@@ -77,7 +77,9 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
     wrap_methods(patches)
     values.observers.observe("CallbackHandler.on_log", before=logged)
     values.watch_steps("Trainer.training_step", lambda trainer: trainer.state.global_step)
-    features.training_step = partial(skipped_steps.training_step, bad_steps_of(rank))
+    bad_steps = bad_steps_of(rank)
+    training_step = partial(skipped_steps.training_step, bad_steps)
+    features.training_step = patches.guard.around(training_step) if bad_steps.is_optional else training_step
     patches.around("Trainer.training_step", features.training_step)
     features.metrics = values
 
@@ -105,7 +107,7 @@ def install_engine(patches: Patches, _rank: RankContext) -> None:
     from zrun.state.loaders.worker_pools import get_follower
 
     wrap_methods(patches)
-    patches.around("speed_metrics", _speed_metrics, on=patches.module)
+    patches.around("speed_metrics", _speed_metrics, on=patches.module, optional=True)
     # Install the hooks on loader workers now, because an evaluation may start persistent ones before the training.
     get_follower()
     features.create_loop = partial(driver.create, patches)
@@ -123,6 +125,6 @@ def install_retention(patches: Patches, _rank: RankContext) -> None:
     from zrun.integrations.hf import save_adapter
 
     wrap_methods(patches)
-    patches.around("sort_checkpoints", save_adapter.without_extra_saves)
-    patches.around("Trainer._sorted_checkpoints", save_adapter.without_extra_saves)
-    features.retention = partial(save_adapter.keeping_best, patches)
+    patches.around("sort_checkpoints", save_adapter.without_extra_saves, optional=True)
+    patches.around("Trainer._sorted_checkpoints", save_adapter.without_extra_saves, optional=True)
+    features.retention = patches.guard.around(partial(save_adapter.save_keeping_best, patches))

@@ -71,9 +71,8 @@ def without_extra_saves(original: Callable[..., list[str]], /, *args: Any, **kwa
     return [path for path in original(*args, **kwargs) if path not in extras]
 
 
-@contextmanager
-def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
-    """Surround one of Trainer's saves, and keep `best_model_checkpoint` from pointing at an extra save.
+def save_keeping_best(patches: Patches, save: Callable[[Any], Any], trainer: Any) -> Any:
+    """Make one of Trainer's saves, and keep `best_model_checkpoint` from pointing at an extra save.
 
     At each save, Trainer looks for the folder of its best step. If only an extra save has that step, Trainer would
     adopt it, and then delete the checkpoint that it keeps as the best under torchrun.
@@ -85,20 +84,19 @@ def keeping_best(patches: Patches, trainer: Any) -> Iterator[None]:
     # Trainer can go wrong if an extra save is being written (staged) now, or is that of the best step.
     may_adopt_extra_save = best_step and (staging.current() is not None or best_is_extra_save)
     if not may_adopt_extra_save:
-        yield
-        return
+        return save(trainer)
 
     best_checkpoint = state.best_model_checkpoint
 
-    def save_state(save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def save_state(write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Undo Trainer's new choice of the best checkpoint, just before it writes its state."""
         state.best_model_checkpoint = best_checkpoint  # the rotation follows
-        return save(*args, **kwargs)
+        return write(*args, **kwargs)
 
     state_patches = Patches(patches.feature, patches.module)
     state_patches.around("TrainerState.save_to_json", save_state, on=state)
     try:
-        yield
+        return save(trainer)
     finally:
         state_patches.remove()
         state.best_model_checkpoint = best_checkpoint

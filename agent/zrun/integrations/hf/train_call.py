@@ -2,11 +2,12 @@
 
 hooks.py creates a TrainCall, and calls these methods as Trainer proceeds:
 
-    running        around the whole of `train`, to replace its argument `resume_from_checkpoint`
-    plan           when Trainer has computed its numbers of epochs and steps
-    model_loaded   before the callbacks' `on_train_begin`
-    track_models   after it
-    saving         around the writing of each checkpoint, which `FrameworkCheckpoints` records for later attempts
+    running              around the whole of `train`, to replace its argument `resume_from_checkpoint`
+    plan                 when Trainer has computed its numbers of epochs and steps
+    model_loaded         before the callbacks' `on_train_begin`
+    track_models         after it
+    first_batches_read   before the first step is computed
+    record_save          around the writing of each checkpoint, which is recorded for later attempts
 """
 
 import functools
@@ -14,7 +15,7 @@ import importlib
 import math
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -30,6 +31,7 @@ from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.resume.source import ResumeSource, await_set_ups, choose_source, find_samples
 from zrun.restart.verify.verification import verifier_of
@@ -43,7 +45,9 @@ if TYPE_CHECKING:
 class CreateLoop(Protocol):
     """Returns the loop of one call of `train`, or None if zrun keeps no state of it. driver.py has the function."""
 
-    def __call__(self, trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> "ManagedLoop | None": ...
+    def __call__(
+        self, trainer: Any, files: FrameworkCheckpoints, guards: TrainingGuards, *, has_callback: bool
+    ) -> "ManagedLoop | None": ...
 
 
 class ResumingCallback(ABC):
@@ -66,11 +70,20 @@ class TrainCall:
         trainer: The Trainer.
         requested: The script's `resume_from_checkpoint`.
         engine: Creates the loop that saves zrun's own state. None if the feature `trainer-engine` is off.
+        guards: From `create_guards`. The constructor and every method are called under one of them.
 
     """
 
-    def __init__(self, trainer: Any, requested: Any, engine: CreateLoop | None) -> None:
+    @staticmethod
+    def create_guards(trainer: Any) -> TrainingGuards:
+        guards = TrainingGuards(current_rank())
+        # ZrunCallback's choice of a checkpoint is collective, and the script has asked for it.
+        guards.checkpoints.is_restoring |= _find_resuming_callback(trainer) is not None
+        return guards
+
+    def __init__(self, trainer: Any, requested: Any, engine: CreateLoop | None, guards: TrainingGuards) -> None:
         self.trainer = trainer
+        self.guards = guards
         self.loop: ManagedLoop | None = None
         """Set if zrun saves its own state of this training."""
         if requested is False:  # Trainer.train() itself begins by turning False into None
@@ -82,6 +95,8 @@ class TrainCall:
         self._epochs_to_put_back: int | None = None
         """The number of epochs to put back into Trainer's state, if the resume leaves a wrong one there."""
         self._restores_zrun_state = False
+        self.is_training = False
+        """The batches of its first step have been read."""
 
         # Some scripts refuse to start while their output folder exists, so zrun renames it for the set-up. Creating
         # FrameworkCheckpoints moves it back, which must wait until every rank has finished its set-up.
@@ -120,7 +135,11 @@ class TrainCall:
         callback = _find_resuming_callback(self.trainer)
         source = self._find_source(stack, has_callback=callback is not None)
         # If zrun will restore its own state, Trainer gets a temporary folder that only tells it where to continue.
-        position_folder = None if self.loop is None else self.loop.prepare_load(source.state)
+        if source.state is not None or source.is_of_job or callback is not None:
+            self.guards.restore_begins()
+        else:
+            self.guards.training_begins()
+        position_folder = None if self.loop is None else self.loop.guard.call(self.loop.prepare_load, source.state)
         restores_zrun_state = position_folder is not None
 
         # The ranks may have agreed on an earlier attempt's checkpoint, or on an older one in the place of a requested
@@ -152,9 +171,13 @@ class TrainCall:
             return ResumeSource()
 
         if self._create_loop is not None:
-            self.loop = self._create_loop(trainer, self._checkpoints, has_callback=has_callback)
+            arguments = (trainer, self._checkpoints, self.guards)
+            self.loop = self.guards.create_loop(
+                functools.partial(self._create_loop, *arguments, has_callback=has_callback)
+            )
         if self.loop is not None:
-            stack.callback(self.loop.close)
+            self.guards.stop_saving = functools.partial(self._drop_loop, self.loop)
+            stack.callback(self._close_loop, self.loop)
         return choose_source(
             self._checkpoints,
             None if self.loop is None else self.loop.managed,
@@ -162,6 +185,16 @@ class TrainCall:
             sealed=has_callback,  # with True, no checkpoint is returned, since the callback will choose one
             requested=self._list_requested,
         )
+
+    def _drop_loop(self, loop: "ManagedLoop") -> None:
+        self.loop = None
+        self._checkpoints.get_sample_position = None
+        loop.managed.close()
+
+    def _close_loop(self, loop: "ManagedLoop") -> None:
+        self.guards.stop_saving = None
+        with loop.guard:  # even if it is disabled, because the trainer may still have the loop's hooks
+            loop.close()
 
     def _list_requested(self) -> list[Candidate]:
         """List the requested checkpoint and the older ones, if it is in the output directory."""
@@ -199,17 +232,19 @@ class TrainCall:
         rank = current_rank()
         loop_plan = None
         guard = Guard("the check for a finished training", rank.warn)
-        with guard:
+        # Without a plan, this rank cannot save zrun's state, and that guard tells the others.
+        with guard if self.loop is None else self.loop.guard:
             loop_plan = read_plan(values, self.trainer.args)
         if loop_plan is None:
             return values  # zrun does not know what the values of this version of Trainer mean
 
         is_finished = False
-        if self.loop is not None:
-            # zrun's own state may be that of the last step.
-            is_finished = self.loop.plan(loop_plan, loader)
-            # If the global batch has changed, the remaining steps may need another number of epochs.
-            loop_plan = self.loop.resize.adapt_plan(loop_plan)
+        if (loop := self.loop) is not None:
+            with loop.guard:
+                # zrun's own state may be that of the last step.
+                is_finished = loop.plan(loop_plan, loader)
+                # If the global batch has changed, the remaining steps may need another number of epochs.
+                loop_plan = loop.resize.adapt_plan(loop_plan)
         if self._trainer_checkpoint and rank.attempt > 1:
             # The restart loads Trainer's checkpoint instead of zrun's state, so that checkpoint decides.
             with guard:
@@ -239,10 +274,16 @@ class TrainCall:
 
             self._checkpoints.list_omitted_state = omitted_state.watch_models(trainer)
 
-    def saving(self) -> AbstractContextManager[None]:
-        """Record the checkpoint that Trainer writes within the block."""
+    def first_batches_read(self) -> None:
+        """A resume is complete now."""
+        self.is_training = True
+        self.guards.training_begins(loop_changes_data=self.loop is not None and self.loop.resize.resizer.changes_data)
+
+    def record_save(self, save: Callable[[], Any]) -> Any:
+        """Call `save`, and record the checkpoint that it writes."""
         trainer = self.trainer
-        return self._checkpoints.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step)))
+        with self._checkpoints.saving(lambda: str(checkpoints.folder_of(trainer.args, trainer.state.global_step))):
+            return save()
 
     # A checkpoint that holds only a PEFT adapter
 

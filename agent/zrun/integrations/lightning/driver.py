@@ -25,6 +25,7 @@ from zrun.integrations.lightning.prologue import restoring_state_afterwards
 from zrun.integrations.lightning.resize import FitResize
 from zrun.integrations.lightning.save_adapter import LightningSaves
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.source import Saved, find_samples
 from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import LoadedAttributes
@@ -53,15 +54,24 @@ class ManagedLoop:
 
     `has_callback` means that the script uses ZrunCallback, which seeds the batches and makes the extra saves itself.
 
-    After an error inside `managed.guard`, zrun *steps aside*: it stops saving its state, and the training goes on. An
-    error inside `managed.restoring()` ends the attempt instead, because the state may be half restored.
+    After an error, zrun *steps aside*: it stops saving its state, and the training goes on. During a restore, an error
+    ends the attempt instead (restart/resume/guards.py), and one inside `managed.restoring()` counts against the state.
     """
 
     def __init__(
-        self, trainer: Any, managed: ManagedTraining, files: FrameworkCheckpoints, *, has_callback: bool
+        self,
+        trainer: Any,
+        managed: ManagedTraining,
+        files: FrameworkCheckpoints,
+        guards: TrainingGuards,
+        *,
+        has_callback: bool,
     ) -> None:
         self.trainer = trainer
         self.managed = managed
+        self.guard = guards.state
+        """Every call of a method goes through it."""
+        self._guards = guards
         self.data = DataPosition(trainer, managed)
         self.before_restore: Callable[[], None] | None = None
         """Set by ZrunCallback, which starts tracking the model before zrun's state changes it."""
@@ -91,7 +101,6 @@ class ManagedLoop:
         """The step of Lightning's newest checkpoint."""
         running_loops.append(self)
 
-    @property
     def is_needed(self) -> bool:
         """Whether the hooks apply: while zrun saves its state, and in two cases even after it has stepped aside.
 
@@ -157,7 +166,7 @@ class ManagedLoop:
 
     def restore(self) -> None:
         """Restore the saved state, if any, and start saving. Call after the hooks `on_train_start`."""
-        if not (self._is_real_training and self.is_needed):
+        if not (self._is_real_training and self.is_needed()):
             return  # this is a tuner's trial, or zrun has stepped aside
         if self._pending_resume is None:
             self._begin_without_zrun_state()
@@ -252,10 +261,9 @@ class ManagedLoop:
         managed = self.managed
         if not self._has_restore_run:
             return original()
-        with managed.guard:
-            if managed.active:
-                # Include in each save the attributes that the first epoch's hooks have set. Later calls do nothing.
-                self._hook_state.attribute_state.epoch_began()
+        if managed.active:
+            # Include in each save the attributes that the first epoch's hooks have set. Later calls do nothing.
+            self._hook_state.attribute_state.epoch_began()
 
         if self._pending_resume is not None:
             self._return_to_safe_point()
@@ -263,6 +271,7 @@ class ManagedLoop:
             # This is the first batch after Lightning's own checkpoint, which would read a stream from its beginning.
             self.data.seek_from_checkpoint(seeded=self._has_callback)
         self._resize.before_read(has_callback=self._has_callback)
+        self._guards.training_begins(loop_changes_data=self._resize.resizer.changes_data)
         # Here zrun takes a snapshot or a checkpoint, if one is due.
         managed.safe_point(self.trainer.global_step, self._locate)
 

@@ -8,6 +8,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.integrations.lightning.driver import ManagedLoop, running_loops
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.script_saves import room
 from zrun.state.resume.managed_state import ManagedTraining
 from zrun.state.tensors import allowance
@@ -32,7 +33,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
         patches.around(target, partial(_dispatch, method))
     patches.around("pl.loops.fetchers._PrefetchDataFetcher.__iter__", partial(_fetch, DataPosition.begin_epoch))
     patches.around("pl.loops.fetchers._PrefetchDataFetcher.__next__", partial(_fetch, DataPosition.read))
-    patches.around("pl.plugins.io.TorchCheckpointIO.save_checkpoint", _write)
+    patches.around("pl.plugins.io.TorchCheckpointIO.save_checkpoint", _write, optional=True)
     _installed.append(patches)
 
 
@@ -44,19 +45,21 @@ def _dispatch(
     `owner` is the trainer or one of its parts. A loop `is_needed` while zrun saves its state or has a resume to handle.
     """
     for loop in running_loops:
-        if loop.trainer is getattr(owner, "trainer", owner) and loop.is_needed:
-            return method(loop, partial(original, owner, *args, **kwargs))
+        if loop.trainer is getattr(owner, "trainer", owner) and loop.guard.call(loop.is_needed):
+            return loop.guard.around(partial(method, loop))(partial(original, owner, *args, **kwargs))
     return original(owner, *args, **kwargs)
 
 
 def _fetch(method: Callable[..., Any], original: Callable[..., Any], fetcher: Any) -> Any:
     """Do as `_dispatch` does, for the fetcher of a loop's training data."""
     for loop in running_loops:
-        if loop.is_needed and loop.data.should_handle_fetcher(fetcher):
-            return method(loop.data, partial(original, fetcher))
-        if method is DataPosition.begin_epoch and loop.data.should_handle_fetcher(fetcher):
+        if not loop.guard.call(loop.data.should_handle_fetcher, fetcher):
+            continue
+        if loop.guard.call(loop.is_needed):
+            return loop.guard.around(partial(method, loop.data))(partial(original, fetcher))
+        if method is DataPosition.begin_epoch:
             # zrun no longer saves this loop. Its earlier seek in a stream must not affect the epoch that begins now.
-            loop.data.end_pass()
+            loop.guard.call(loop.data.end_pass)
     return original(fetcher)
 
 
@@ -65,19 +68,21 @@ def _write(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return room.retry_if_disk_full(partial(original, *args, **kwargs))
 
 
-def create(trainer: Any, files: FrameworkCheckpoints, *, has_callback: bool) -> ManagedLoop | None:
+def create(
+    trainer: Any, files: FrameworkCheckpoints, guards: TrainingGuards, *, has_callback: bool
+) -> ManagedLoop | None:
     """Return the loop of this call of `fit`, or None if zrun keeps no state of it."""
     if not any(isinstance(trainer, patches.module.Trainer) for patches in _installed):
         return None  # this trainer's package lacks the hooks, so a ManagedLoop would get no calls
     managed = ManagedTraining(files, trainer.world_size)
-    if managed.active:
-        with managed.guard:
-            # Tell zrun's memory budget whether Lightning's saves gather the optimizer's state on a host.
-            allowance.expect_saves(in_shards=_saves_shards(trainer.strategy))
-            if (obstacle := _find_obstacle(trainer)) is None:
-                return ManagedLoop(trainer, managed, files, has_callback=has_callback)
-            managed.step_aside(obstacle)
-    return None
+    if not managed.active:
+        return None
+    # Tell zrun's memory budget whether Lightning's saves gather the optimizer's state on a host.
+    allowance.expect_saves(in_shards=_saves_shards(trainer.strategy))
+    if (obstacle := _find_obstacle(trainer)) is not None:
+        managed.step_aside(obstacle)
+        return None
+    return ManagedLoop(trainer, managed, files, guards, has_callback=has_callback)
 
 
 def _saves_shards(strategy: Any) -> bool:

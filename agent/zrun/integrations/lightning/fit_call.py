@@ -17,7 +17,8 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +30,7 @@ from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Lack
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.resume.source import choose_source
 from zrun.restart.script_saves.extra_saves import is_remote
@@ -46,6 +48,7 @@ _ARGUMENTS: Final = ("max_epochs", "max_steps", "accumulate_grad_batches", "grad
 class FitCall:
     """One call of `fit` on one rank."""
 
+    guards: TrainingGuards = field(default_factory=lambda: TrainingGuards(current_rank()))
     checkpoints: FrameworkCheckpoints | None = None
     """Records and finds the checkpoints that Lightning writes in this call. It is None until `_restore` runs."""
     has_callback: bool = False
@@ -83,29 +86,46 @@ def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
         result = original(trainer, *args, **kwargs)
     except Exception as error:
         if fit.checkpoints is not None:
-            fit.checkpoints.call_failed(error)
+            fit.guards.checkpoints.call(fit.checkpoints.call_failed, error)
         raise
     finally:
         _running.pop(id(trainer), None)
+        fit.guards.stop_saving = None
+        # A `with` block runs even if its guard is disabled.
         if fit.loop is not None:
-            fit.loop.close()
+            with fit.guards.state:
+                fit.loop.close()
         if fit.checkpoints is not None:
-            fit.checkpoints.close()  # lets go of the model, since the object is kept until the process exits
+            with fit.guards.checkpoints:
+                fit.checkpoints.close()  # lets go of the model, since the object is kept until the process exits
 
     if fit.checkpoints is not None:
-        fit.checkpoints.finish()  # only a call that has returned counts as finished
+        fit.guards.checkpoints.call(fit.checkpoints.finish)  # only a call that has returned counts as finished
     return result
 
 
-def _restore(
-    original: Callable[..., Any], connector: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any
-) -> Any:
-    """Choose what the fit resumes from. Every fit calls this once."""
-    trainer: Any = getattr(connector, "trainer", None)
+def _restore(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Every fit calls this once."""
+    fit = _running.get(id(getattr(connector, "trainer", None)))
     # Lightning also comes here for `validate` and `test`: outside any fit, or inside one that has already chosen.
-    if (fit := _running.get(id(trainer))) is None or fit.checkpoints is not None:
-        return original(connector, checkpoint_path, *args, **kwargs)
+    if fit is None or fit.checkpoints is not None:
+        return original(connector, *args, **kwargs)
+    # ZrunCallback's choice of a checkpoint is collective, and the script has asked for it.
+    fit.guards.checkpoints.is_restoring |= fit.has_callback
+    return fit.guards.checkpoints.around(partial(_choose, fit))(original, connector, *args, **kwargs)
 
+
+def _choose(
+    fit: FitCall,
+    original: Callable[..., Any],
+    connector: Any,
+    /,
+    checkpoint_path: Any = None,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """Choose what the fit resumes from, and have Lightning load that."""
+    trainer = connector.trainer
     # Lightning saves neither the generators nor the loader's position. ZrunCallback makes up for both.
     lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
     checkpoint_format = Format("Lightning", checkpoints.to_candidate, checkpoints.find_defect, lacks=lacks)
@@ -116,11 +136,18 @@ def _restore(
     if is_on("lightning-engine"):
         from zrun.integrations.lightning import driver_hooks  # it needs zrun.state
 
-        fit.loop = driver_hooks.create(trainer, fit.checkpoints, has_callback=fit.has_callback)
+        create = partial(driver_hooks.create, trainer, fit.checkpoints, fit.guards, has_callback=fit.has_callback)
+        fit.loop = fit.guards.create_loop(create)
+    if fit.loop is not None:
+        fit.guards.stop_saving = partial(_stop_saving, fit.checkpoints, fit.loop)
 
     managed = None if fit.loop is None else fit.loop.managed
     # With `sealed`, only zrun's state can be chosen here, and ZrunCallback chooses among the checkpoints later.
     source = choose_source(fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback)
+    if source.state is not None or source.is_of_job or fit.has_callback:
+        fit.guards.restore_begins()
+    else:
+        fit.guards.training_begins()
     if fit.loop is not None and source.state is not None:
         # zrun's state is chosen, so Lightning gets no checkpoint to load.
         fit.loop.resume_at(source.state, replaces_checkpoint=checkpoint_path is not None)
@@ -135,6 +162,11 @@ def _restore(
     if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
         bound.arguments["weights_only"] = False  # this job wrote the file, and hyperparameters may be any objects
     return original(*bound.args, **bound.kwargs)
+
+
+def _stop_saving(fit_checkpoints: FrameworkCheckpoints, loop: "ManagedLoop") -> None:
+    fit_checkpoints.get_sample_position = None
+    loop.managed.close()
 
 
 def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -160,17 +192,22 @@ def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: An
     fit = fit_of(trainer)
     weights_only = args[0] if args else kwargs.get("weights_only")
     if fit.loop is not None:
-        fit.loop.framework_saves()  # keeps the position in the data, which Lightning's checkpoint lacks
+        # This keeps the position in the data, which Lightning's checkpoint lacks.
+        fit.loop.guard.call(fit.loop.framework_saves)
+    save = partial(original, trainer, filepath, *args, **kwargs)
     if fit.checkpoints is None or weights_only:
-        return original(trainer, filepath, *args, **kwargs)
+        return save()
+    return fit.guards.checkpoints.around(partial(_record_save, fit.checkpoints, trainer, filepath))(save)
 
+
+def _record_save(fit_checkpoints: FrameworkCheckpoints, trainer: Any, filepath: Any, save: Callable[[], Any]) -> Any:
     remote = is_remote(filepath)
     path = filepath if remote else Path(filepath).absolute()
     # A save in the trainer's checkpoint folder is `lasting`, and makes zrun's extra saves needless. A save anywhere
     # else may be a temporary file of the script's.
     lasting = not remote and checkpoints.is_in_checkpoint_dir(trainer, path)
-    with fit.checkpoints.saving(lambda: str(path), trainer.global_step, lasting=lasting):
-        return original(trainer, filepath, *args, **kwargs)
+    with fit_checkpoints.saving(lambda: str(path), trainer.global_step, lasting=lasting):
+        return save()
 
 
 def _should_remove_checkpoint(original: Callable[..., bool], callback: Any, /, *args: Any, **kwargs: Any) -> bool:
@@ -190,9 +227,14 @@ def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwar
     result = original(loop, *args, **kwargs)
     fit = fit_of(getattr(loop, "trainer", None))
     if fit.checkpoints is not None:
-        fit.checkpoints.track_model(lambda: model_changes(loop.trainer), loop.trainer.optimizers)
+        fit.guards.checkpoints.call(
+            fit.checkpoints.track_model, lambda: model_changes(loop.trainer), loop.trainer.optimizers
+        )
     if fit.loop is not None:
-        fit.loop.restore()
+        fit.loop.guard.call(fit.loop.restore)
+    # A loop's restore goes on until the first batch.
+    if fit.loop is None or not fit.loop.guard.call(fit.loop.is_needed):
+        fit.guards.training_begins()
     return result
 
 

@@ -86,7 +86,7 @@ class _Progress:
 
     def _begin_training(self, trainer: Any) -> None:
         if id(trainer) not in restoring:
-            self._observers.call_guarded(report_training, trainer)
+            self._observers.guard.call(report_training, trainer)
         for logged_values in _metrics:
             # zrun may have to skip a bad step. `find_obstacle` says why this trainer cannot, if so.
             logged_values.begin(trainer.world_size, partial(skipped_steps.find_obstacle, trainer))
@@ -98,7 +98,7 @@ class _Progress:
         for logged_values in _metrics:
             # This applies `data.on_bad_loss`, and raises before a callback can save a bad step.
             logged_values.check_step(trainer.global_step)
-        self._observers.call_guarded(self._observers.framework_steps.on_step_end, trainer.global_step)
+        self._observers.guard.call(self._observers.framework_steps.on_step_end, trainer.global_step)
 
     def _begin_evaluation(self, _trainer: Any) -> None:
         rank = self._observers.rank

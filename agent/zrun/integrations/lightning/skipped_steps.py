@@ -12,7 +12,9 @@ from zrun.watch.rank.context import RankContext
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    patches.around("pl.loops.optimization.automatic._AutomaticOptimization.run", partial(_run, bad_steps_of(rank)))
+    steps = bad_steps_of(rank)
+    target = "pl.loops.optimization.automatic._AutomaticOptimization.run"
+    patches.around(target, partial(_run, steps), optional=steps.is_optional)
     if rank.settings.on_bad_loss != "off":
         patches.around("Trainer.save_checkpoint", partial(_save_checkpoint, bad_losses_of(rank)))
 

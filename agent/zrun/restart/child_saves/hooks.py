@@ -41,7 +41,7 @@ def install_in_spawned_child() -> None:
 
 def _attach(patches: Patches, rank: "RankContext | None") -> None:
     # Both names are in torch.serialization, where `torch.load` calls `_load`.
-    patches.around("save", partial(_save, rank))
+    patches.around("save", partial(_save, rank), optional=True)
     patches.observe("_load", partial(_load, rank), _guard)
 
 

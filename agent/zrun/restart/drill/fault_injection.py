@@ -19,7 +19,6 @@ from zrun.core.hooks.table import BEFORE_STEP
 from zrun.core.ipc.injected_faults import Drill, InjectedFault
 from zrun.restart.drill import kill_points
 from zrun.restart.drill.trace import Trace
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 EXIT_CODE: Final = 7
@@ -38,12 +37,12 @@ def arm(rank: RankContext, text: str) -> None:
     drill = Drill.from_json(text)
     rank.drill_tracer = trace = Trace(drill, rank)
     hooks = require("drill")
-    hooks.on_step(BEFORE_STEP, Guard("the drill's record of learning rates", rank.warn).wrap(trace.record_update))
+    hooks.on_step(BEFORE_STEP, trace.record_update)
     own_faults = [fault for fault in drill.faults if fault.rank == rank.rank]
     if not own_faults:
         return
     rank.fault_injector = faults = FaultInjector(rank, drill, own_faults)
-    hooks.on_step(BEFORE_STEP, lambda _: faults.before_update(trace.step_offset))
+    hooks.on_step(BEFORE_STEP, lambda _: faults.before_update(trace.step_offset), optional=False)
     if any(fault.kind == _DISK_FULL for fault in own_faults):
         kill_points.listen(faults.saving)
 

@@ -60,9 +60,10 @@ class _PickledCode:
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    patches.around("BaseProcess.start", _start)
-    # This listens to Python's audit event for `os.kill`.
-    patches.on_audit_events(Guard("ending a loader's workers", rank.warn).wrap(_before_kill))
+    patches.around("BaseProcess.start", _start, optional=True)
+    # This listens to Python's audit event for `os.kill`. It has a guard of its own, because the workers that have a
+    # shield need it even after the rest of the feature has failed.
+    patches.on_audit_events(Guard("ending a loader's workers", rank.warn).wrap(_before_kill), optional=False)
     os.register_at_fork(after_in_child=_after_fork)
 
 
@@ -134,7 +135,7 @@ def install_fork_server(patches: Patches, _rank: RankContext) -> None:
         patches.module.resource_tracker.ensure_running()
         return shield.call_with_sigterm_blocked(original, *args)
 
-    patches.around("ForkServer.ensure_running", ensure_running)
+    patches.around("ForkServer.ensure_running", ensure_running, optional=True)
     patches.around("spawn.get_preparation_data", _preparation_data)
 
 

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import torch.distributed as dist
 
 from zrun.core import env
-from zrun.core.errors import UnreadableError
+from zrun.core.errors import CheckpointError, UnreadableError
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume import chooser
 from zrun.restart.resume.catalog import Format
@@ -22,6 +22,7 @@ from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.script_saves.earlier_output import retries
 from zrun.watch.guard import Guard
+from zrun.watch.rank.attendance import Attendance
 from zrun.watch.rank.context import current_rank
 
 _Gather = Callable[[Any], list[Any]]
@@ -164,6 +165,8 @@ def _gather(value: Any, world_size: int) -> list[Any]:
     """Exchange values through the framework's own process group, which works where zrun's saving does not."""
     if world_size == 1 or not dist.is_initialized():
         return [value]
+    if (absent_rank := current_rank().part(Attendance).find_rank_without_resume()) is not None:
+        raise CheckpointError(f"the ranks cannot agree on a checkpoint, because zrun has failed on rank {absent_rank}")
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values

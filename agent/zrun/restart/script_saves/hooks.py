@@ -10,7 +10,6 @@ reported.
 """
 
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -59,12 +58,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     except UnreadableError as error:  # the storage has failed, so it is unknown what earlier attempts have saved
         if rank.is_spawned_worker:
             raise
-        # The rank cannot report an error yet, so raise it later, just before the script starts.
-        script_hooks_of(rank).prepare_callbacks.insert(0, partial(_raise, error))
-
-
-def _raise(error: Exception, _arguments: list[str]) -> None:
-    raise error
+        script_hooks_of(rank).fail_at_start(error)
 
 
 def _install(patches: Patches, rank: RankContext) -> None:

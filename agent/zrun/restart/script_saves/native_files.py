@@ -34,11 +34,13 @@ def install_torch(patches: Patches, rank: RankContext) -> None:
     if (tracker := hooks.installed_tracker()) is not None:
         # `Archives` follows the zip files that the script opens, because it may save into one of their members.
         tracker.listeners.insert(0, rank.part(Archives).on_event)
-    patches.around("save", partial(_save, ("obj", "f"), contents.contents_of))
+    patches.around("save", partial(_save, ("obj", "f"), contents.contents_of), optional=True)
 
 
 def install_safetensors(patches: Patches, _rank: RankContext) -> None:
-    patches.around("serialize_file", partial(_save, ("tensor_dict", "filename"), contents.contents_of_safetensors))
+    patches.around(
+        "serialize_file", partial(_save, ("tensor_dict", "filename"), contents.contents_of_safetensors), optional=True
+    )
     # Reads matter only while the script may still resume from an earlier checkpoint.
     if (tracker := hooks.current()) is not None and tracker.resumption.awaits_read:
         patches.replace("safe_open", _reporting_reads)

@@ -16,13 +16,12 @@ from zrun.core.hooks.patches import Patches
 from zrun.restart.script_saves import hooks, refused_classes
 from zrun.restart.script_saves.file_events import real_path
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 
-def install(patches: Patches, rank: RankContext) -> None:
+def install(patches: Patches, _rank: RankContext) -> None:
     if (tracker := hooks.installed_tracker()) is not None and tracker.resumption.awaits_read:
-        patches.observe("load", partial(_load, patches.module), Guard("allowing argparse.Namespace", rank.warn))
+        patches.observe("load", partial(_load, patches.module))
 
 
 def _load(serialization: Any, /, *args: Any, **kwargs: Any) -> Observation:

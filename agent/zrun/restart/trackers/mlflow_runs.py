@@ -16,7 +16,7 @@ from zrun.watch.rank.context import RankContext
 
 def install(patches: Patches, rank: RankContext) -> None:
     if env.get(env.RUN_DIR):
-        runs = _Runs(rank, Guard(patches.feature.name, rank.warn))
+        runs = _Runs(rank, patches.guard)
         patches.around("MlflowClient.create_run", runs.create)
         for method in ("log_param", "log_batch"):
             patches.around(f"MlflowClient.{method}", runs.log)

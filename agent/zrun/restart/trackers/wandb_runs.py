@@ -13,7 +13,6 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.restart.trackers.run_ids import RunIds, run_key
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _SELECTS_RUN: Final = ("id", "run_id", "resume_from", "fork_from", "sweep_id", "launch")
@@ -23,7 +22,7 @@ _SELECTS_RUN: Final = ("id", "run_id", "resume_from", "fork_from", "sweep_id", "
 def install(patches: Patches, rank: RankContext) -> None:
     if not env.get(env.RUN_DIR):  # there is no place to record the ids
         return
-    guard = Guard(patches.feature.name, rank.warn)
+    guard = patches.guard
     run_ids = RunIds("wandb", rank)
 
     def init(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -97,7 +97,7 @@ class StepMeasurements:
                 self._recorder.add(step, {Part.SAMPLES: {"batch": sampled_digest(batch)}})
             self._inputs.step_begun(step)
             self._backward_names = list(BACKWARD_LOSSES)
-            listen_for_losses(self._record_backward)
+            listen_for_losses(self._guard.wrap(self._record_backward))
         elif self._train_state.loader is None and not self._on_device:
             # Without zrun's Loader, nothing else checks the script's data, and a CPU job can resume at any step. So
             # the model's input is measured in all other steps too.
@@ -109,8 +109,7 @@ class StepMeasurements:
             return  # this step or a later one has its loss already, or it was not chosen for measuring
         if isinstance(loss := metrics.get("loss"), float):
             self._reported_step = step
-            with self._guard:
-                self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
+            self._recorder.add(step, {Part.LOSSES: {"loss": loss}})
 
     def step_computed(self, step: int, new_updates: int) -> None:
         """Stop recording losses. `new_updates` counts those since the resume."""
@@ -119,7 +118,7 @@ class StepMeasurements:
         if new_updates < STEPS:
             self._repeats.last_backward_step = step + 1
         if step == self._resumed_step + 1 and self._resumed_step and step in self._repeats.records:
-            self._guard.wrap(self._recorder.flush)(wait=True)
+            self._recorder.flush(wait=True)
 
     def step_done(self, step: int) -> None:
         """End the step. If it is measured, record the learning rates and the loss scaler."""

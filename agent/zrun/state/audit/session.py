@@ -12,7 +12,7 @@ The audit warns early that a resume would not be exact. It looks for:
 For each step, the loop calls `step_begun`, `reported` if the script reports metrics, `step_computed` and `step_done`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
@@ -54,28 +54,30 @@ class Audit:
         train_state: TrainState,
         ranks: Consensus,
         step: int,
-        variables: VariableAudit,
+        create_variable_audit: Callable[[], VariableAudit],
         updates: int,
     ) -> None:
         self._context = context
         self._train_state = train_state
         self._resumed_step = step
         self._resumed_updates = updates
-        self._variables = variables
         self._risks = [FoundRisk(Risk.INEXACT_RESUME, obstacle) for obstacle in train_state.inexact_resume_reasons()]
 
         self._state_guard = Guard("the audit of unsaved state", context.warn)
         self._optimizer_guard = Guard("the audit of optimizers and schedulers", context.warn)
         self._repeat_guard = Guard("the audit of repeated steps", context.warn)
+        self._variable_guard = Guard("the audit of the loop's variables", self._drop_variables)
 
         self._steps_since_scan = 0
-        # A wrapped call returns None if it fails, so either of these checks may be missing.
-        self._scanner = self._state_guard.wrap(Changes)(train_state)
-        self._optimizer_check = self._optimizer_guard.wrap(Unregistered)(train_state, self._optimizer_guard)
+        # A guarded call returns None if it fails, so any of these checks may be missing.
+        self._variables: VariableAudit | None = None
+        self._variables = self._variable_guard.call(create_variable_audit)
+        self._scanner = self._state_guard.call(Changes, train_state)
+        self._optimizer_check = self._optimizer_guard.call(Unregistered, train_state, self._optimizer_guard)
 
         self._measurements = StepMeasurements(context, train_state, step, self._repeat_guard, self._risks.append)
-        self.reported = self._measurements.reported
-        """Takes a step and its metrics. A forwarding method would cost one more call in every step."""
+        self.reported = self._repeat_guard.wrap(self._measurements.reported)
+        """Takes a step and its metrics."""
 
         # zrun's own order is the same on all ranks. A user's stream or sampler may not be, so the ranks compare it.
         ordered_by_user = train_state.loader is not None and train_state.loader.kind in {"stream", "sampler"}
@@ -84,13 +86,22 @@ class Audit:
         # Each snapshot and checkpoint causes a scan.
         train_state.on_capture = self._state_captured
 
+    @property
+    def variables(self) -> dict[str, Any]:
+        """The record of the script's variables for a save. It is refreshed while that captures the state."""
+        return {} if self._variables is None else self._variables.record
+
+    def _drop_variables(self, warning: str) -> None:
+        self._context.warn(warning)
+        # Later saves must not have old values.
+        self.variables.pop("counters", None)
+        self.variables.pop("numbers", None)
+
     def step_begun(self, step: int, batch: Any) -> None:
         """Measure the `batch` that the script is about to receive, and report pending risks."""
-        if step == self._resumed_step + 1:
-            self._variables.begin()
-        if not self._repeat_guard.disabled:
-            with self._repeat_guard:
-                self._measurements.step_begun(step, batch, self._steps_since_scan)
+        if step == self._resumed_step + 1 and self._variables is not None:
+            self._variable_guard.call(self._variables.begin)
+        self._repeat_guard.call(self._measurements.step_begun, step, batch, self._steps_since_scan)
         if self._risks:
             self._report_risks()
 
@@ -100,26 +111,23 @@ class Audit:
         if step == self._resumed_step + 1 and not new_updates:
             # The step has only accumulated gradients. Otherwise, its update has caused this check.
             verifier_of(self._context).check_restored(after_hooks=False)
-        self._measurements.step_computed(step, new_updates)
-        self._variables.step_computed(has_updated=new_updates > 0)
+        self._repeat_guard.call(self._measurements.step_computed, step, new_updates)
+        if self._variables is not None:
+            self._variable_guard.call(self._variables.step_computed, has_updated=new_updates > 0)
 
     def step_done(self, step: int, run_state: Mapping[str, Any]) -> None:
         """Run the checks that are due. Call it before the step is saved."""
         steps_done = step - self._resumed_step
-        if not self._repeat_guard.disabled:
-            with self._repeat_guard:
-                self._measurements.step_done(step)
-
-        if self._optimizer_check is not None and not self._optimizer_guard.disabled:
-            with self._optimizer_guard:
-                self._risks += self._optimizer_check.check()
+        self._repeat_guard.call(self._measurements.step_done, step)
+        if self._optimizer_check is not None:
+            self._risks += self._optimizer_guard.call(self._optimizer_check.check) or []
 
         self._steps_since_scan += 1
         if steps_done in _TRIAL_CAPTURES:
             with self._state_guard:  # even if disabled on this rank: a state_dict() may be collective
                 self._trial_capture(run_state)
         if self._scanner is not None and self._steps_since_scan * _SCAN_COST_PER_STEP >= self._scanner.cost:
-            self._state_guard.wrap(self._scan)(None, [])
+            self._state_guard.call(self._scan, None, [])
 
         self._report_risks()
         # After 1, 2, 4, 8... steps, and at a fixed interval.
@@ -129,10 +137,14 @@ class Audit:
     def close(self, *, failed: bool) -> None:
         """Remove the hooks and report what is left, without masking the exception of a script that has `failed`."""
         self._train_state.on_capture = None
+        # The hooks of a disabled check must be removed too, and a `with` block always runs.
         if self._optimizer_check is not None:
-            self._optimizer_check.close()
-        self._measurements.close()
-        self._variables.flush()
+            with self._optimizer_guard:
+                self._optimizer_check.close()
+        with self._repeat_guard:
+            self._measurements.close()
+        if self._variables is not None:
+            self._variable_guard.call(self._variables.flush)
         could_mask_error = failed and self._context.settings.strict  # under `checkpoint.strict`, a report raises
         if not could_mask_error:
             self._report_risks()
@@ -142,8 +154,9 @@ class Audit:
             self._risks.pop(0).report(self._context)
 
     def _state_captured(self, values: Mapping[str, Any], omitted: list[str]) -> None:
-        self._state_guard.wrap(self._scan)(values, omitted)
-        self._variables.scan()
+        self._state_guard.call(self._scan, values, omitted)
+        if self._variables is not None:
+            self._variable_guard.call(self._variables.scan)
 
     def _scan(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         """Scan for unsaved changes.
@@ -183,7 +196,10 @@ class Audit:
 
 
 class NoAudit:
-    """Stands in for Audit if nothing is ever saved."""
+    """Stands in for Audit if nothing is ever saved, or after an error."""
+
+    def __init__(self) -> None:
+        self.variables: dict[str, Any] = {}
 
     def close(self, *_: object, **__: object) -> None: ...
 

@@ -42,7 +42,7 @@ class Accumulation:
 
         self._patches = acquire("accumulation") if train_state.optimizers else None
         if self._patches is not None:
-            self._patches.on_step(AFTER_STEP, self._optimizer_stepped)
+            self._patches.on_step(AFTER_STEP, self._optimizer_stepped, optional=False)
 
     def close(self) -> None:
         if self._patches is not None:

@@ -19,7 +19,6 @@ from torch.utils.data import dataloader
 from zrun.core.hooks.patches import acquire
 from zrun.state.data.seeding import SeededRequest, seed_sample
 from zrun.state.loaders import worker_pools
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps import reads
 from zrun.watch.steps.read_listener import PassRecord, ReadListener
@@ -99,7 +98,7 @@ def get_seeder() -> BatchSeeder | None:
         return None
     seeder = BatchSeeder()
     rank = current_rank()
-    reads.listen(patches, rank, ReadListener(Guard(patches.feature.name, rank.warn), seeder.prepare, seeder.request))
+    reads.listen(patches, rank, ReadListener(patches.guard, seeder.prepare, seeder.request))
     patches.around("_BaseDataLoaderIter.__init__", seeder.begin_pass)
     patches.around("_BaseDataLoaderIter._reset", seeder.begin_pass)
     return seeder

@@ -68,15 +68,12 @@ def open_memory_tier(
     *,
     in_memory: bool,
     frozen: FrozenTensors | None,
-) -> "MemoryTier | NoMemoryTier":
-    """Return the memory tier, or its stand-in if there can be no snapshots. Collective; call it after the restore."""
-    if context.heartbeat is None or context.settings.memory_every == "off":
-        return NoMemoryTier()
+) -> "MemoryTier | None":
+    """Return the memory tier, or None if this rank has no files for its slots. Call it after the restore."""
     ranks = this_node(origin.world_size).ranks
     files = {rank: paths for rank, paths in find_local_files().items() if rank in ranks}
-    # A snapshot needs every rank's part. So if any rank has no files for its slots, none takes snapshots.
-    if not all(checkpoints.consensus.gather_integers(int(origin.rank in files))):
-        return NoMemoryTier()
+    if origin.rank not in files:
+        return None
     return MemoryTier(
         context, train_state, checkpoints, origin, resumed, files=files, in_memory=in_memory, frozen=frozen
     )

@@ -67,6 +67,11 @@ class Resizer:
         return self.saved is not None and not self.position.batching.has_size_of(self.saved.batching)
 
     @property
+    def changes_data(self) -> bool:
+        """Whether this attempt's batches depend on it, because of this or an earlier resize."""
+        return self.is_resized or bool(self.position.offset)
+
+    @property
     def keeps_order(self) -> bool:
         return self.saved is not None and arithmetic.has_same_order(self.saved.batching, self.position.batching)
 

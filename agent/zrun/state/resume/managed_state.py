@@ -50,6 +50,7 @@ from zrun.state.tensors.reader import FrozenMissingError
 from zrun.watch.errors.phases import in_phase
 from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank import consensus, script_handlers
+from zrun.watch.rank.attendance import Attendance
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.parallelism import strategy_of
 from zrun.watch.steps.framework import framework_steps_of
@@ -191,6 +192,9 @@ class ManagedTraining(Saver):
         return None
 
     def _make_offer(self) -> Candidate | None:
+        if not self._context.part(Attendance).is_complete():
+            self.step_aside("its saving has failed on another rank")
+            return None
         self.id, match = self._offer.compare_trainings()
         if match is None:
             self.step_aside("the training could not be identified")
@@ -376,9 +380,12 @@ class ManagedTraining(Saver):
         """
         if not self._is_running or step <= self._framework_step:
             return
-        with self.guard:
+        try:  # `with self.guard` would add two calls to every step
             position, self._framework_saved = locate()
             self._advance(step, position)
+        except Exception as error:
+            if not self.guard.absorbs(error):
+                raise
         if self._extra_saver is not None:
             # A requested save need not repeat a checkpoint that the framework has just written.
             self._extra_saver.step = None if self._framework_saved else step
@@ -545,6 +552,7 @@ class ManagedTraining(Saver):
 
     def _switch_off(self) -> None:
         """Stop saving on this rank. The others notice the lost connection and stop too, so none waits for it."""
+        self._context.part(Attendance).report_absence(resumes=True)
         consensus.disconnect()
         self.close()
 

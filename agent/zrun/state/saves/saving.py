@@ -7,10 +7,12 @@ save is reported at once and training continues, until FAILURES_IN_A_ROW saves h
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError, UsageError
+from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
@@ -35,6 +37,7 @@ from zrun.watch.errors.phases import in_phase
 from zrun.watch.rank import groups
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.optional_parts import build_on_all_ranks
 from zrun.watch.steps.training import training_of
 
 FAILURES_IN_A_ROW: Final = 3
@@ -292,6 +295,14 @@ class CheckpointManager:
 
     def create_memory_tier(self, resumed: int) -> MemoryTier | NoMemoryTier:
         """Return the object that takes the snapshots after step `resumed`. Call it after `restore`. Collective."""
+        if self._context.heartbeat is None or self._context.settings.memory_every == "off":
+            return NoMemoryTier()
+        guard = Guard("taking snapshots in memory", self._context.warn)
+        # A snapshot needs every rank's part. So if any rank has no tier, none takes snapshots.
+        tier = build_on_all_ranks(self._consensus, guard, partial(self._open_memory_tier, resumed), MemoryTier.leave)
+        return tier or NoMemoryTier()
+
+    def _open_memory_tier(self, resumed: int) -> MemoryTier | None:
         context = self._context
         fingerprint = self._fingerprint | {"seed": context.settings.seed}
         origin = CopyOrigin(

@@ -19,6 +19,7 @@ from typing import Any, Final
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
+from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.formats.metrics.losses import LOSS
 from zrun.restart.losses import LossMonitor, NoLossMonitor
@@ -46,6 +47,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.device_steps import DeviceSteps
 from zrun.watch.rank.groups import ensure_group
 from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.rank.optional_parts import build_on_all_ranks
 from zrun.watch.rank.parallelism import inspect_model, strategy_of
 from zrun.watch.rank.reports import Reports
 from zrun.watch.rank.step_data import StepData
@@ -109,7 +111,8 @@ class Loop:
         """Create the process groups, and record the training state as it is before any step. Collective."""
         context = self.context
         self.rank, self._world_size = ensure_group(context.rank, context.world_size, self.components.model)
-        session_begins()
+        with Guard("checkpoint tracking", context.warn):
+            session_begins()
         self.training.use_session()
         self.train_state = self.components.train_state()
         self.saver.open(self.train_state, self.rank, self._world_size)
@@ -137,7 +140,10 @@ class Loop:
         self.stage = Stage.LOOPING
         strategy = strategy_of(components.model, components.optimizer)  # the name of the parallelism
         if context.first_steps is not None:
-            context.first_steps.parallelism = inspect_model(components.model, components.optimizer, self._world_size)
+            with Guard("the description of the parallelism", context.warn):
+                context.first_steps.parallelism = inspect_model(
+                    components.model, components.optimizer, self._world_size
+                )
 
         self._ranks = Consensus(self.rank, self._world_size)
         self._choose_seed()
@@ -193,10 +199,13 @@ class Loop:
             self._losses = LossMonitor(context, self.rank, self._world_size)
 
         # The optimizers' settings as the script has built them, before the restore overwrites them.
-        built_settings = of_groups(self.train_state.param_groups())
+        settings_guard = Guard("the check of the optimizer's settings", context.warn)
+        built_settings = settings_guard.call(of_groups, self.train_state.param_groups())
         restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
-        restored_settings = of_groups(self.train_state.param_groups()) if restored else None
-        optimizer_settings.check(context, built_settings, restored_settings)
+        if built_settings is not None:
+            with settings_guard:
+                restored_settings = of_groups(self.train_state.param_groups()) if restored else None
+                optimizer_settings.check(context, built_settings, restored_settings)
 
         if restored is not None:
             self.step = restored.step
@@ -217,7 +226,8 @@ class Loop:
         # `has_restored` is false only without a checkpoint directory. Nothing is saved then, so nothing is audited.
         if self.training.has_restored:
             continues_epoch = self.feeder.position[1] > 0 and not verifier_of(context).has_other_steps
-            variables = VariableAudit(
+            create_variable_audit = partial(
+                VariableAudit,
                 context,
                 self.train_state,
                 partial(getattr, self.run_state, "values"),  # the script may replace that dict
@@ -225,16 +235,26 @@ class Loop:
                 creator=self.components.creator,
                 continues_epoch=continues_epoch,
             )
-            self._variables = variables.record
-            self._audit = Audit(context, self.train_state, self._ranks, self.step, variables, self.updates.count)
+            arguments = (context, self.train_state, self._ranks, self.step, create_variable_audit, self.updates.count)
+            guard = Guard("the audit", context.warn)
+            audit = build_on_all_ranks(
+                self._ranks, guard, partial(Audit, *arguments), partial(Audit.close, failed=True)
+            )
+            self._audit = audit or NoAudit()
+            self._variables = self._audit.variables
         self.saver.start_snapshots(restored)
         self.saver.after_snapshot = self._audit_step
 
         self.training.begin(StepSource.SESSION, self.step)
         self.training.add_saver(self.saver)
         if context.heartbeat is not None:
-            context.device_steps = DeviceSteps(
-                self.components.model, self.step, sync_steps, context.warn, context.heartbeat.set_device_step
+            context.device_steps = Guard("device step tracking", context.warn).call(
+                DeviceSteps,
+                self.components.model,
+                self.step,
+                sync_steps,
+                context.warn,
+                context.heartbeat.set_device_step,
             )
 
     # Steps

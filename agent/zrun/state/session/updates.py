@@ -81,8 +81,8 @@ class Updates:
             self._before_step = max(ranks.gather_integers(own_count)) or restored.step
 
         if (patches := acquire("steps")) is not None:
-            patches.on_step(BEFORE_STEP, self._step_called)
-            patches.on_step(AFTER_STEP, self._step_returned)
+            patches.on_step(BEFORE_STEP, self._step_called, optional=False)
+            patches.on_step(AFTER_STEP, self._step_returned, optional=False)
             self._patches.append(patches)
         if (patches := acquire("grad-scaler")) is not None:
             patches.observe("GradScaler.step", self._scaler_step, self._guard)

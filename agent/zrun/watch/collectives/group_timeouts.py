@@ -16,7 +16,6 @@ from typing import Any, Final
 from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _MARGIN_S: Final = 120.0
@@ -28,7 +27,6 @@ class GroupTimeouts:
 
     def __init__(self, rank: RankContext) -> None:
         self._settings = rank.settings
-        self._guard = Guard("collective timeout hook", rank.warn)
         self._default_by_timeout: dict[float, float] = {}
         """For each timeout that zrun has chosen, the default of torch that it has replaced, in seconds."""
         self._timeout_by_group: dict[str, float] = {}
@@ -40,20 +38,16 @@ class GroupTimeouts:
 
     def install(self, patches: Patches) -> None:
         """Hook the two private functions through which every public way of creating a group passes."""
-        choose = self._guard.wrap(self._choose)
 
         def default_timeout(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            default = original(*args, **kwargs)
-            # The guard makes `choose` return None after an error.
-            return choose(default) or default
+            return self._choose(original(*args, **kwargs))
 
-        patches.around("_get_default_timeout", default_timeout)
-        patches.observe("_new_process_group_helper", self._record, self._guard)
+        patches.around("_get_default_timeout", default_timeout, optional=True)
+        patches.observe("_new_process_group_helper", self._record)
 
     def adopt(self, earlier: "GroupTimeouts") -> None:
         """Take over the known groups when a process that the script has started gets a new RankContext."""
-        # This copies every attribute but the guard.
-        vars(self).update(vars(earlier), _guard=self._guard)
+        vars(self).update(vars(earlier))
 
     def of(self, group: Any) -> tuple[float, float]:
         """Return the group's actual timeout, and its timeout under torchrun. Both are 0.0 if they are unknown."""

@@ -12,7 +12,6 @@ from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import MAX_MODULES
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _ROOT: Final = "(root)"
@@ -45,25 +44,23 @@ class _ModuleLabels:
 
 def install_fsdp2(patches: Patches, rank: RankContext) -> None:
     labels = rank.part(_ModuleLabels)
-    guard = Guard(patches.feature.name, rank.warn)
 
     def observer(group: Any, /, *_: Any, **__: Any) -> Observation:
         yield from labels.mark_call(group._module_fqn)  # noqa: SLF001
 
-    patches.observe("FSDPParamGroup.unshard", observer, guard)
-    patches.observe("FSDPParamGroup.post_backward", observer, guard)
+    patches.observe("FSDPParamGroup.unshard", observer)
+    patches.observe("FSDPParamGroup.post_backward", observer)
 
 
 def install_fsdp1(patches: Patches, rank: RankContext) -> None:
     labels = rank.part(_ModuleLabels)
-    guard = Guard(patches.feature.name, rank.warn)
 
     def observer(state: Any, handle: Any, *_: Any, **__: Any) -> Observation:
         if handle:  # a module without parameters of its own has none
             yield from labels.mark_call(_name_flat_module(state, handle.flat_param))
 
-    patches.observe("_unshard", observer, guard)
-    patches.observe("_reduce_grad", observer, guard)
+    patches.observe("_unshard", observer)
+    patches.observe("_reduce_grad", observer)
 
 
 def _name_flat_module(state: Any, flat_parameter: Any) -> str | None:

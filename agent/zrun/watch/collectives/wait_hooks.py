@@ -30,8 +30,8 @@ class WaitHooks:
         self._run_guarded = run_guarded
 
     def attach(self) -> None:
-        self._patches.around(_BACKWARD, self._around_backward)
-        self._patches.around(_BROADCAST, self._timed)
+        self._patches.around(_BACKWARD, self._around_backward, optional=True)
+        self._patches.around(_BROADCAST, self._timed, optional=True)
         # The feature's other targets in the hook table are methods, which are wrapped only while sampling.
         for target in set(self._patches.targets(Kind.WRAPPER)) - {_BACKWARD, _BROADCAST}:
             self._patches.on_lookup(target, self._wrap_stream_wait if target == _WAIT_EVENT else self._wrap_if_sampling)

@@ -14,13 +14,12 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.watch.errors import report, unwinding
 from zrun.watch.errors.unwinding import Outcome
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 
 def install(patches: Patches, rank: RankContext) -> None:
     assert rank.script_caller is not None
-    record = Guard("exception timing", rank.warn).wrap(_Recorder(rank, rank.script_caller).record)
+    record = _Recorder(rank, rank.script_caller).record
 
     def check(*_event: object) -> None:
         if (error := sys.exc_info()[1]) is not None:

@@ -13,7 +13,6 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _RECENT_S: Final = 30.0
@@ -57,7 +56,6 @@ def _note_failure(server: tuple[str, int]) -> None:
     _failed_at[server] = time.monotonic()
 
 
-def install(patches: Patches, rank: RankContext) -> None:
-    guard = Guard(patches.feature.name, rank.warn)
-    patches.observe("ClientResponse.release", _note_response, guard)
-    patches.observe("ClientConnectorError.__init__", _note_unreachable, guard)
+def install(patches: Patches, _rank: RankContext) -> None:
+    patches.observe("ClientResponse.release", _note_response)
+    patches.observe("ClientConnectorError.__init__", _note_unreachable)

@@ -18,7 +18,9 @@ from zrun.core.diagnosis.script_errors import is_calling_script
 from zrun.core.errors import ZrunError, message_of
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.table import ALL
+from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors import hook_frames, samples
+from zrun.watch.rank.context import armed_rank
 
 _NO_MISTAKES: Final = (OSError, MemoryError, RecursionError, StopIteration, Warning)
 """The errors of storage and memory, those of the script's own depth and warning filters, and the end of an iterator."""
@@ -33,7 +35,7 @@ _ASKED_FOR: Final = (
     "zrun.integrations.lightning.callback",
 )
 """The modules that a script calls itself, so that `disable_hooks` does not turn them off."""
-_SNAPSHOTS: Final = ("zrun.state.memory.", "zrun.state.snapshot.")
+_SNAPSHOTS: Final = "zrun.state.memory."
 
 
 def describe(errors: list[BaseException]) -> OwnError | None:
@@ -88,10 +90,12 @@ def _module_of(frame: FrameType) -> str:
 def _find_switch(modules: list[dict[str, object]]) -> str | None:
     """Return the setting that turns off the least of zrun, and with which these modules do not call each other."""
     names = [str(module["__name__"]) for module in modules]
-    if any(name.startswith(_ASKED_FOR) for name in names):
+    layer = max(map(_layer_of, modules), key=list(Layer).index)
+    rank = armed_rank()
+    is_of_session = layer is Layer.STATE and rank is not None and rank.has_flag(Flag.USES_SESSION)
+    if is_of_session or any(name.startswith(_ASKED_FOR) for name in names):
         return "checkpoint.memory_every=off" if any(name.startswith(_SNAPSHOTS) for name in names) else None
 
-    layer = max(map(_layer_of, modules), key=list(Layer).index)
     if layer is not Layer.WATCH:
         return f"disable_hooks={layer.value}"
     # The first layer also has what every rank needs. Only its hooks can be turned off.

@@ -25,9 +25,9 @@ from zrun.watch.errors.samples import (
 
 
 def install(patches: Patches) -> None:
-    patches.around("_utils.fetch._MapDatasetFetcher.fetch", _fetch)
-    patches.around("ExceptionWrapper.__init__", _wrap)
-    patches.around("ExceptionWrapper.reraise", _reraise)
+    patches.around("_utils.fetch._MapDatasetFetcher.fetch", _fetch, optional=True)
+    patches.around("ExceptionWrapper.__init__", _wrap, optional=True)
+    patches.around("ExceptionWrapper.reraise", _reraise, optional=True)
 
 
 class _TrackedIndices(list[Any]):

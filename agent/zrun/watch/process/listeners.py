@@ -6,7 +6,6 @@ from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 
@@ -16,7 +15,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         if sock.type == socket.SOCK_STREAM and sock.fileno() >= 0 and not _of_multiprocessing(address):
             rank.note(RankEventKind.BOUND, inode=os.fstat(sock.fileno()).st_ino)
 
-    patches.on_audit_events(Guard("tracking of servers", rank.warn).wrap(bound))
+    patches.on_audit_events(bound)
 
 
 def _of_multiprocessing(address: object) -> bool:

@@ -17,16 +17,14 @@ from zrun.core import env
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.shm_registry import SegmentRecord, register_segment
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 PLACE: Final = Path("/dev/shm")  # noqa: S108 - the kernel's own place for shared memory
 
 
-def install(patches: Patches, rank: RankContext) -> None:
-    guard = Guard("shared memory tracking", rank.warn)
-    patches.observe("shm_open", _shm_open, guard)
-    patches.on_audit_events(guard.wrap(_before_bind))
+def install(patches: Patches, _rank: RankContext) -> None:
+    patches.observe("shm_open", _shm_open)
+    patches.on_audit_events(_before_bind)
 
 
 def _register(record: SegmentRecord) -> None:

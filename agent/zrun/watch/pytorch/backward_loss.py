@@ -7,12 +7,14 @@ A backward pass that is part of a compiled graph or a CUDA graph runs no Python,
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import torch
 
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.errors import message_of
+from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
@@ -68,25 +70,37 @@ class BackwardLoss:
 
     # The hooks
 
-    def backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Wrap `torch.autograd.backward`."""
-        return self._run_backward(original, args, kwargs, by_deepspeed=False)
+    def backward(self, by_deepspeed: bool, /, *args: Any, **kwargs: Any) -> Observation:
+        """Observe `torch.autograd.backward`, or DeepSpeed's `backward`."""
+        if self._in_backward:  # a nested call, by activation checkpointing or by DeepSpeed's `backward`
+            return
+        self._in_backward = True
+        result, error = yield
+        self._in_backward = False
 
-    def engine_backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Wrap DeepSpeed's `backward`. It returns the loss divided for accumulation, but without the loss scale."""
-        return self._run_backward(original, args, kwargs, by_deepspeed=True)
+        # A framework or Session reports the loss itself.
+        if error is not None or (self._training.source is not StepSource.OPTIMIZERS and self.listener is None):
+            return
+        if by_deepspeed:
+            # DeepSpeed returns the loss divided for accumulation, but without the loss scale. So the result is
+            # registered as its own unscaled value.
+            self._guarded(self.scaling.record_scaled_loss, result, result)
+            self._guarded(self._add, result)
+        else:
+            self._guarded(self._add, args[0] if args else kwargs.get("tensors"))
 
-    def scale(self, original: Callable[..., Any], scaler: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Wrap a method that returns a loss times the loss scale."""
-        scaled = original(scaler, *args, **kwargs)
-        # The loss is the first argument, by position or by keyword.
-        self._guarded(self.scaling.record_scaled_loss, scaled, next(iter((*args, *kwargs.values())), None))
-        return scaled
+    def scale(self, _scaler: Any, /, *args: Any, **kwargs: Any) -> Observation:
+        """Observe a method that returns a loss times the loss scale."""
+        scaled, error = yield
+        if error is None:
+            # The loss is the first argument, by position or by keyword.
+            self._guarded(self.scaling.record_scaled_loss, scaled, next(iter((*args, *kwargs.values())), None))
 
-    def create_scaler(self, original: Callable[..., None], scaler: Any, /, *args: Any, **kwargs: Any) -> None:
-        """Wrap the constructor of GradScaler, because a call of `scale` in compiled code is not seen."""
-        original(scaler, *args, **kwargs)
-        self._guarded(self.scaling.scalers.add, scaler)
+    def create_scaler(self, scaler: Any, /, *_: Any, **__: Any) -> Observation:
+        """Observe the constructor of GradScaler, because a call of `scale` in compiled code is not seen."""
+        _result, error = yield
+        if error is None:
+            self._guarded(self.scaling.scalers.add, scaler)
 
     def begin_update(self, _optimizer: object) -> None:
         self._entered_update = self._steps.step_call_count
@@ -111,27 +125,6 @@ class BackwardLoss:
             self._guarded(self._flush)
 
     # Collecting the scalars
-
-    def _run_backward(self, original: Callable[..., Any], args: Any, kwargs: Any, *, by_deepspeed: bool) -> Any:
-        if self._in_backward:  # a nested call, by activation checkpointing or by DeepSpeed's `backward`
-            return original(*args, **kwargs)
-
-        self._in_backward = True
-        try:
-            result = original(*args, **kwargs)
-        finally:
-            self._in_backward = False
-
-        # A framework or Session reports the loss itself.
-        if self._training.source is not StepSource.OPTIMIZERS and self.listener is None:
-            return result
-        if by_deepspeed:
-            # DeepSpeed's result has no loss scale, so it is registered as its own unscaled value.
-            self._guarded(self.scaling.record_scaled_loss, result, result)
-            self._guarded(self._add, result)
-        else:
-            self._guarded(self._add, args[0] if args else kwargs.get("tensors"))
-        return result
 
     def _guarded(self, action: Callable[..., object], *args: Any) -> None:
         """Run `action`, unless this is a fork of the rank. An error switches the feature off, with a warning."""
@@ -240,9 +233,9 @@ def used_scalers() -> list[Any]:
 def install(patches: Patches, rank: RankContext) -> None:
     loss = rank.part(BackwardLoss)
     _installed[:] = [loss]
-    patches.around("autograd.backward", loss.backward)
-    patches.around("amp.GradScaler.__init__", loss.create_scaler)
-    patches.around("amp.GradScaler.scale", loss.scale)
+    patches.observe("autograd.backward", partial(loss.backward, False))
+    patches.observe("amp.GradScaler.__init__", loss.create_scaler)
+    patches.observe("amp.GradScaler.scale", loss.scale)
     training_of(rank).update_listeners.append(loss.begin_update)
     rank.step_listeners.append(loss.end_step)
     rank.pollers.append(loss.poll)
@@ -254,4 +247,4 @@ def install_scaling(patches: Patches, _rank: RankContext) -> None:
         return
     loss = _installed[0]
     for target in patches.targets(Kind.WRAPPER):
-        patches.around(target, loss.scale if target.endswith(".scale") else loss.engine_backward)
+        patches.observe(target, loss.scale if target.endswith(".scale") else partial(loss.backward, True))

@@ -61,7 +61,7 @@ class DispatchNamer:
         current = _Pass()
         self._active_pass = current
         for count, batch in enumerate(batches):
-            self._observers.call_guarded(self._hand_out, loader, current, count)
+            self._observers.guard.call(self._hand_out, loader, current, count)
             yield batch
             # The script may have read from another dispatcher meanwhile, as for an evaluation.
             self._active_pass = current

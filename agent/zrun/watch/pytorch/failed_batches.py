@@ -19,7 +19,6 @@ from torch.utils.data import DataLoader
 
 from zrun.core.hooks.patches import Patches
 from zrun.watch.errors import sample_hooks, samples, worker_deaths
-from zrun.watch.guard import Guard
 from zrun.watch.pytorch.dead_workers import DeadWorkers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads
@@ -121,9 +120,10 @@ def install(patches: Patches, rank: RankContext) -> None:
     if rank.settings.observe:
         return
 
-    guard = Guard(patches.feature.name, rank.warn)
     workers = rank.part(DeadWorkers)
-    reads.listen(patches, rank, ReadListener(guard, prepare=workers.follow, failed=partial(_postpone_search, workers)))
+    reads.listen(
+        patches, rank, ReadListener(patches.guard, prepare=workers.follow, failed=partial(_postpone_search, workers))
+    )
     signals = patches.module._utils.signal_handling
-    patches.observe("_utils.signal_handling._set_worker_signal_handlers", workers.set_up_worker, guard, on=signals)
-    patches.observe("_utils.signal_handling._error_if_any_worker_fails", workers.check_at_signal, guard, on=signals)
+    patches.observe("_utils.signal_handling._set_worker_signal_handlers", workers.set_up_worker, on=signals)
+    patches.observe("_utils.signal_handling._error_if_any_worker_fails", workers.check_at_signal, on=signals)

@@ -32,7 +32,7 @@ class _SetsUpOnUnpickling:
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
-    patches.around("BaseProcess.start", _start)
+    patches.around("BaseProcess.start", _start, optional=True)
     os.register_at_fork(after_in_child=_after_fork)
 
 

@@ -49,7 +49,7 @@ def install(patches: Patches, rank: RankContext) -> None:
     # Every hooked function but _STOP is a way for the script to open a profiler, to which zrun's must give way.
     special = {_START: profiler.script_starts, _STOP: profiler.script_stops}
     for target in patches.targets(Kind.WRAPPER):
-        patches.around(target, special.get(target, profiler.give_way))
+        patches.around(target, special.get(target, profiler.give_way), optional=True)
     os.register_at_fork(after_in_child=profiler.after_fork)
     rank.step_listeners.append(profiler.end_step)
     rank.pollers.append(profiler.poll)

@@ -80,7 +80,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         if training.in_training_thread():
             rank.report_progress()
 
-    graphs = _Graphs(Guard(patches.feature.name, rank.warn), replayed)
+    graphs = _Graphs(patches.guard, replayed)
     for name in _GRAPH_CLASSES:
         for method in (graphs.capture_begin, graphs.capture_end, graphs.replay):
             patches.around(f"{name}.{method.__name__}", method)

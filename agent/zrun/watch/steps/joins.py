@@ -12,14 +12,13 @@ import torch.distributed as dist
 
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    patches.observe("Join.__exit__", partial(_join, rank), Guard("the count of steps under Join", rank.warn))
+    patches.observe("Join.__exit__", partial(_join, rank))
 
 
 def _join(rank: RankContext, join: Any, error_type: object, /, *_: Any) -> Observation:

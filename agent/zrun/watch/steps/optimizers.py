@@ -317,14 +317,19 @@ def optimizer_steps_of(rank: RankContext) -> OptimizerSteps:
 def install(patches: Patches, rank: RankContext) -> None:
     """Count the steps of all optimizers, also of existing ones."""
     steps = optimizer_steps_of(rank)
-    count = steps.guard.wrap(steps.after_step)
     report_progress = Guard("progress reporting", rank.warn).wrap(rank.report_progress)
 
     def after_step(optimizer: Any) -> None:
-        count(optimizer)
+        try:
+            if not steps.guard.disabled:
+                steps.after_step(optimizer)
+        except Exception as error:
+            if not steps.guard.absorbs(error):
+                raise
         if steps.guard.disabled:  # without progress, the watchdog would end a healthy job
             report_progress()
 
-    patches.on_step(BEFORE_STEP, steps.guard.wrap(steps.before_step))
-    patches.on_step(AFTER_STEP, after_step)
+    # Both have their guards already, and the second must go on after an error.
+    patches.on_step(BEFORE_STEP, steps.guard.wrap(steps.before_step), optional=False)
+    patches.on_step(AFTER_STEP, after_step, optional=False)
     rank.pollers.append(steps.poll)

@@ -35,7 +35,9 @@ from enum import Enum
 from typing import Any, Final
 
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.errors import ZrunError
 from zrun.core.field_effects import Script
+from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import AFTER_TRAINING, Flag, Phase, StopKind
 from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
@@ -205,8 +207,12 @@ class Training:
 
     def before_update(self, optimizer: Any) -> None:
         """Tell the listeners that the weights are about to change. See `update_listeners`."""
-        for listener in self.update_listeners:
-            listener(optimizer)
+        for listener in tuple(self.update_listeners):
+            try:
+                listener(optimizer)
+            except Exception as error:
+                if not self._drops_listener(self.update_listeners, listener, error):
+                    raise
 
     def count_step(self, step: int) -> None:
         """Count `step`, whose update is done, as completed."""
@@ -239,9 +245,22 @@ class Training:
                 batch = rank.heartbeat.batch() if rank.session_sets_batch_ids else None
                 rank.drill_tracer.record_step(step, batch, session=self.uses_session)
         for listener in tuple(rank.step_listeners):
-            listener(step)
+            try:
+                listener(step)
+            except Exception as error:
+                if not self._drops_listener(rank.step_listeners, listener, error):
+                    raise
         if self.protection_reporter.is_due:
             self.protection_reporter.report(self.savers, self.source.value)
+
+    def _drops_listener(self, listeners: list[Any], listener: object, error: Exception) -> bool:
+        """Remove a listener that has failed, with a warning. Return False instead if it has raised on purpose."""
+        guard = Guard(f"listener {getattr(listener, '__qualname__', type(listener).__name__)}", self.rank.warn)
+        if isinstance(error, ZrunError) or not guard.absorbs(error):
+            return False
+        if listener in listeners:
+            listeners.remove(listener)
+        return True
 
     def end_step(self, *, last: bool = False) -> None:
         """Take a snapshot, save or stop, as due. Call it at the safe point. Collective.

@@ -8,7 +8,7 @@ flag SEES_WAITS says that this part is measured, so that 0 means "no waits" and 
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -19,7 +19,6 @@ from zrun.core.ipc import meetings
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.time_account import SEES_WAITS, Part
 from zrun.watch.collectives import recorder
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 
@@ -49,9 +48,7 @@ class HostWaits:
         self._waited_until = 0.0
         """The monotonic time at which the last charged wait ended, so that no wait is charged twice."""
         # `hide_from_compiler` keeps torch.compile from tracing the listener.
-        self.listener = dynamo.hide_from_compiler(
-            Guard("measuring the waits for other ranks", rank.warn).wrap(self._attach_if_due)
-        )
+        self.listener = dynamo.hide_from_compiler(self._attach_if_due)
 
     def _attach_if_due(self, _step: int) -> None:
         """At the end of a step, attach the hooks if there has been a collective, and then stop listening."""
@@ -62,9 +59,9 @@ class HostWaits:
         self._thread = threading.get_ident()
         # A collective on a GPU is only enqueued, so the host's calls would not show the wait.
         if recorder.collective_device() is None:
-            self._patches.around("distributed.Work.wait", self._timed_wait)
-            self._patches.around("distributed._broadcast_coalesced", self._timed_wait)
-            self._patches.around("autograd._engine_run_backward", self._timed_backward)
+            self._patches.observe("distributed.Work.wait", self._time_wait)
+            self._patches.observe("distributed._broadcast_coalesced", self._time_wait)
+            self._patches.observe("autograd._engine_run_backward", self._time_backward)
             # A *meeting* is one of zrun's own exchanges between the ranks.
             meetings.observers.append(self._timed_meeting)
 
@@ -74,15 +71,16 @@ class HostWaits:
             self._time_keeper.counts_waits and threading.get_ident() == self._thread and not self._rank.is_forked_child
         )
 
-    def _timed_wait(self, wait: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _time_wait(self, /, *_: Any, **__: Any) -> dynamo.Observation:
         if not self._is_training_time():
-            return wait(*args, **kwargs)
+            return
         start = self._time_keeper.now()
-        result = wait(*args, **kwargs)
+        _result, error = yield
+        if error is not None:
+            return
         self._time_keeper.add_time_since(Part.RANKS, start)
         self._time_keeper.measured_wait_flags |= SEES_WAITS
         self._waited_until = time.monotonic()
-        return result
 
     @contextmanager
     def _timed_meeting(self, _channel: int) -> Iterator[None]:
@@ -92,18 +90,17 @@ class HostWaits:
         if self._is_training_time():
             self._time_keeper.add_time_since(Part.RANKS, start)
 
-    def _timed_backward(self, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _time_backward(self, /, *_: Any, **__: Any) -> dynamo.Observation:
         """Count the end of a backward pass, from its last collective on, as a wait.
 
         DDP starts its last collective once all gradients are there, and then waits in native code.
         """
         began_at = time.monotonic()
-        result = run(*args, **kwargs)
-        if self._is_training_time():
+        _result, error = yield
+        if error is None and self._is_training_time():
             entered_at = self._heartbeat.collective_entered_at()
-            # A collective has begun in this backward pass, and `_timed_wait` has charged no wait since.
+            # A collective has begun in this backward pass, and `_time_wait` has charged no wait since.
             if entered_at > max(began_at, self._waited_until):
                 self._waited_until = time.monotonic()
                 self._time_keeper.add(Part.RANKS, self._waited_until - entered_at)
                 self._time_keeper.measured_wait_flags |= SEES_WAITS
-        return result

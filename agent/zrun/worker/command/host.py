@@ -65,7 +65,7 @@ class Host:
             launchers.watch(str(Path.cwd()), arguments)
             launchers.resume_tasks(str(Path.cwd()))
             if patches.is_on("commands") and (hooks := patches.acquire("commands")):
-                hooks.on_audit_events(self._new_processes.examine)
+                hooks.on_audit_events(self._new_processes.examine, optional=False)
                 # `is_program` means a command that runs once per node, or one that is no Python script. It may
                 # replace this process through exec. execv is routed to execve, so that one hook handles both.
                 if command is not None and command.is_program:

@@ -50,7 +50,7 @@ _starting: Final = _Starting()
 
 def install(patches: Patches, rank: RankContext) -> None:
     spawner = rank.part(_Spawner)
-    patches.around("BaseProcess.start", spawner.start)
+    patches.around("BaseProcess.start", spawner.start, optional=True)
     os.register_at_fork(after_in_child=spawner.after_fork)
 
 
@@ -136,20 +136,18 @@ class _RunsOnUnpickling:
         return runpy.run_path, (_ENTRY, {"ARGUMENTS": arguments}, "__zrun_worker__")
 
 
-def install_preparation(patches: Patches, rank: RankContext) -> None:
+def install_preparation(patches: Patches, _rank: RankContext) -> None:
     """Add zrun's part to the data that the start methods spawn and forkserver pickle for a new process."""
-    guard = Guard("preparation of the script's workers", rank.warn)
 
     def preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         data = original(*args, **kwargs)
         worker_start = _starting.worker
         if worker_start is not None or _starting.may_save or _starting.may_join:
-            with guard:
-                pickled_start = None if worker_start is None else pickle.dumps(worker_start)
-                # multiprocessing ignores this key, but the new process has to unpickle its value.
-                data["zrun"] = _RunsOnUnpickling(
-                    own_modules.OWN_PATH, own_modules.shadowing_dirs, pickled_start, _starting.may_save
-                )
+            pickled_start = None if worker_start is None else pickle.dumps(worker_start)
+            # multiprocessing ignores this key, but the new process has to unpickle its value.
+            data["zrun"] = _RunsOnUnpickling(
+                own_modules.OWN_PATH, own_modules.shadowing_dirs, pickled_start, _starting.may_save
+            )
         return data
 
-    patches.around("get_preparation_data", preparation_data)
+    patches.around("get_preparation_data", preparation_data, optional=True)

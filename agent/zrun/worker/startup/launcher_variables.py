@@ -97,7 +97,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
         return original(environment, key, value)
 
     patches.on_audit_events(assigned)
-    patches.around("_Environ.setdefault", setdefault)
+    patches.around("_Environ.setdefault", setdefault, optional=True)
 
 
 def as_under_python() -> dict[str, str | None]:

@@ -18,7 +18,7 @@ _TRIES: Final = 10
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
-    patches.around("rmtree", _rmtree)
+    patches.around("rmtree", _rmtree, optional=True)
 
 
 def _rmtree(original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:

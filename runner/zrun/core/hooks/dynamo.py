@@ -19,21 +19,14 @@ import functools
 import sys
 from collections.abc import Callable, Generator
 from types import CodeType
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
+
+from zrun.core.guard import Guard
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 Observation = Generator[None, tuple[Any, BaseException | None], None]
 """One call of an observer. It yields once for the observed call, and receives that call's result and exception."""
 Observer = Callable[..., Observation | None]
-
-
-class ErrorGuard(Protocol):
-    """Decides what becomes of an observer's exceptions. A rank's `Guard` warns once, and is then disabled."""
-
-    disabled: bool
-
-    def absorbs(self, error: BaseException) -> bool:
-        """Return whether the error has been dealt with, so that the job goes on."""
 
 
 def _nothing(*_: object) -> Any:
@@ -115,7 +108,7 @@ def wrap(original: Callable[..., Any], around: Callable[..., Any]) -> Callable[.
     return hooked
 
 
-def wrap_with_observer(original: Callable[..., Any], observer: Observer, guard: ErrorGuard) -> Callable[..., Any]:
+def wrap_with_observer(original: Callable[..., Any], observer: Observer, guard: Guard) -> Callable[..., Any]:
     """Return a function that calls `original` exactly once, and lets `observer` look on.
 
     The observer gets the call's arguments. A plain function runs before the call and returns None. A generator runs up

@@ -6,8 +6,12 @@ dotted path from the feature's module. The feature `grad-scaler`, for example, h
 A feature's code calls `acquire`, which looks up all its targets before anything is changed. Unless the feature is off,
 that returns its `Patches`, through which the code attaches its functions.
 
-A hook that only looks uses `observe`, and cannot harm the call. One that changes the call uses `around`, and must
-catch its own errors. Both are hidden from torch.compile by dynamo.py.
+A hook that only looks uses `observe`, and cannot harm the call. One that changes the call uses `around`. Both are
+hidden from torch.compile by dynamo.py.
+
+Each feature has one guard, under which its observers and listeners run, and its wrappers too if they are `optional`. So
+none of them needs a guard of its own: the first error disables them all, with a warning. Any other wrapper takes part
+in a restore or a collective, and its errors reach the script.
 """
 
 import importlib
@@ -21,6 +25,7 @@ from typing import Any
 
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.core.guard import Guard, summarize
 from zrun.core.hooks import audit_events, dynamo, optimizer_steps
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Kind
@@ -48,7 +53,11 @@ class _Process:
     disabled: Collection[str]
     warn: Callable[[str], None]
     switched_off: set[str] = field(default_factory=set)
+    failed: set[str] = field(default_factory=set)
+    """Those that an error has switched off, which unlike a missing target may affect one rank alone."""
     warned: set[str] = field(default_factory=set)
+    guards: dict[str, Guard] = field(default_factory=dict)
+    """By the name of their feature."""
 
 
 _process: list[_Process] = []
@@ -107,6 +116,16 @@ def switch_off(name: str, reason: str) -> None:
     _current().switched_off.add(name)
     # `without` is the table's sentence on what happens while the feature is off.
     warn_once(name, f"{name} is off because {reason}: {FEATURES[name].without}")
+
+
+def switch_off_after(name: str, error: Exception) -> None:
+    _current().failed.add(name)
+    switch_off(name, f"of an error ({summarize(error)})")
+
+
+def has_failed(name: str) -> bool:
+    """Whether an error has switched off the feature, or one that it needs."""
+    return name in _current().failed or any(map(has_failed, FEATURES[name].needs))
 
 
 def warn_once(name: str, text: str) -> None:
@@ -173,6 +192,15 @@ class Patches:
         self._wrappers: list[tuple[str, Callable[[Any], Any]]] = []
         """The target of each `around` and `observe` on the library itself, and the function that wraps it."""
 
+    @property
+    def guard(self) -> Guard:
+        """The feature's guard, which all its Patches share."""
+        process = _current()
+        name = self.feature.name
+        if name not in process.guards:
+            process.guards[name] = Guard(name, process.warn)
+        return process.guards[name]
+
     def uses(self, target: str) -> bool:
         return self._used[target]
 
@@ -180,15 +208,19 @@ class Patches:
         """The feature's targets of one kind that are in use."""
         return [hook.target for hook in self.feature.hooks if hook.kind is kind and self.uses(hook.target)]
 
-    def around(self, target: str, around: Callable[..., Any], *, on: object = None) -> None:
-        """Make calls of the target call `around(original, ...)`, unless they already do. See `replace` for `on`."""
-        make_wrapper = partial(wrap_once, dynamo.wrap, around)  # takes the original, and returns its wrapper
+    def around(self, target: str, around: Callable[..., Any], *, on: object = None, optional: bool = False) -> None:
+        """Make calls of the target call `around(original, ...)`, unless they already do. See `replace` for `on`.
+
+        If an `optional` wrapper fails, the call goes on without it. See `Guard.around`.
+        """
+        wrap = partial(_wrap_optional, self.guard) if optional else dynamo.wrap
+        make_wrapper = partial(wrap_once, wrap, around)  # takes the original, and returns its wrapper
         self._wrap(target, make_wrapper, on)
 
-    def observe(self, target: str, observer: dynamo.Observer, guard: dynamo.ErrorGuard, *, on: object = None) -> None:
-        """Call `observer` with the arguments of each call of the target, until `guard` is disabled.
+    def observe(self, target: str, observer: dynamo.Observer, guard: Guard | None = None, *, on: object = None) -> None:
+        """Call `observer` with the arguments of each call of the target, under `guard` or else the feature's.
 
-        The target runs exactly once, and its result or exception stands. The observer's own exception goes to `guard`.
+        The target runs exactly once, and its result or exception stands. The observer's exception goes to the guard.
         A plain function runs before the target. A generator runs around it, or returns early to ignore the call:
 
             def observer(batches):
@@ -196,7 +228,7 @@ class Patches:
                 batch, error = yield
                 ...
         """
-        wrap_guarded = partial(dynamo.wrap_with_observer, guard=guard)
+        wrap_guarded = partial(dynamo.wrap_with_observer, guard=guard or self.guard)
         make_wrapper = partial(wrap_once, wrap_guarded, observer)
         self._wrap(target, make_wrapper, on)
 
@@ -217,7 +249,7 @@ class Patches:
 
     def on_lookup(self, target: str, choose: Callable[[Any], Any]) -> None:
         """Call `choose(method)` whenever the method is looked up. Unless it returns None, that is used instead."""
-        self.replace(target, partial(WatchedMethod, choose))
+        self.replace(target, partial(WatchedMethod, self.guard.wrap(choose)))
 
     def replace(self, target: str, make: Callable[[Any], Any], *, on: object = None) -> None:
         """Replace the target with `make(original)`, which must hide itself from Dynamo.
@@ -254,15 +286,25 @@ class Patches:
         self._undo.append(partial(restore_attribute, owner, name, value, vars(owner).get(name, ABSENT)))
         store_attribute(owner, name, value)
 
-    def on_audit_events(self, listener: audit_events.Listener) -> None:
-        """Call `listener(event, arguments)` before each audited operation of this feature."""
-        self._undo += [audit_events.listen(event, listener) for event in self.targets(Kind.AUDIT)]
+    def on_audit_events(self, listener: audit_events.Listener, *, optional: bool = True) -> None:
+        """Call `listener(event, arguments)` before each audited operation of this feature.
 
-    def on_step(self, target: str, listener: optimizer_steps.Listener, *, after_closure: bool = False) -> None:
-        """Call `listener(optimizer)` at every optimizer step. The target is BEFORE_STEP or AFTER_STEP."""
+        The errors of a listener that is not `optional` reach the script, and prevent the operation.
+        """
+        guarded = self.guard.wrap(listener) if optional else listener
+        self._undo += [audit_events.listen(event, guarded) for event in self.targets(Kind.AUDIT)]
+
+    def on_step(
+        self, target: str, listener: optimizer_steps.Listener, *, after_closure: bool = False, optional: bool = True
+    ) -> None:
+        """Call `listener(optimizer)` at every optimizer step. The target is BEFORE_STEP or AFTER_STEP.
+
+        The errors of a listener that is not `optional` reach the script.
+        """
         if self.uses(target):
             register = get_attribute(*locate(self.module, target))
-            self._undo.append(optimizer_steps.listen(target, register, listener, after_closure=after_closure))
+            guarded = self.guard.wrap(listener) if optional else listener
+            self._undo.append(optimizer_steps.listen(target, register, guarded, after_closure=after_closure))
 
     def register(self, target: str, on: object, hook: Callable[..., Any]) -> None:
         """Pass `hook` to the target, a method of `on` that registers hooks and returns a handle."""
@@ -278,3 +320,7 @@ class Patches:
         self._wrappers.clear()
         while self._undo:
             self._undo.pop()()
+
+
+def _wrap_optional(guard: Guard, original: Callable[..., Any], hook: Callable[..., Any]) -> Callable[..., Any]:
+    return dynamo.wrap(original, guard.around(hook))

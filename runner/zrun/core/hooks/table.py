@@ -76,6 +76,8 @@ class Feature:
     """What the script asked for cannot work without it, so `all` leaves it on."""
     on_device: bool = False
     """It calls into the device's driver, so `gpu` turns it off."""
+    collective: bool = False
+    """Its hooks wait for the other ranks, which must therefore hear if an error has left this rank without it."""
 
     @property
     def intervenes(self) -> bool:
@@ -747,6 +749,7 @@ _LIBRARIES: Final = (
         ),
         needs=("checkpoint-tracking",),
         layer=Layer.RESTART,
+        collective=True,
     ),
     Feature(
         "checkpoint-lookups",
@@ -814,6 +817,7 @@ _LIBRARIES: Final = (
         ),
         needs=("trainer-resume", "trainer-steps"),
         layer=Layer.STATE,
+        collective=True,
     ),
     Feature(
         "trainer-metrics",
@@ -858,6 +862,7 @@ _LIBRARIES: Final = (
         ),
         needs=("checkpoint-tracking",),
         layer=Layer.RESTART,
+        collective=True,
     ),
     Feature(
         "lightning-steps",
@@ -897,6 +902,7 @@ _LIBRARIES: Final = (
         ),
         needs=("lightning-resume", "lightning-steps"),
         layer=Layer.STATE,
+        collective=True,
     ),
     Feature(
         "fabric-save",
@@ -1038,6 +1044,14 @@ _LAUNCHERS: Final = (
         installer=None,
         without="a shell script's line that imports Trainer or `Session` is no job, and trains without a warning",
         hooks=(Hook(AFTER_STEP, "Warns that a program below the command trains unwatched", Kind.REGISTERED),),
+    ),
+    Feature(
+        "attendance",
+        modules=("torch.distributed.distributed_c10d",),
+        installer=None,
+        without="the other ranks of Trainer or Lightning wait in vain for one on which zrun's saving has failed",
+        hooks=(Hook("init_process_group", "After such an error, leaves a note for them in the group's store"),),
+        essential=True,
     ),
     Feature(
         "own-group",

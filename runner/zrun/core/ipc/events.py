@@ -24,6 +24,7 @@ from zrun.core import env
 from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.batches.step_data import BatchContents, EpochPlace
 from zrun.core.compat import StrEnum
+from zrun.core.diagnosis.failure import OwnError
 from zrun.core.diagnosis.measurements import Measurements
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.lenient_json import parse_objects
@@ -206,6 +207,7 @@ class RankEventFields(TypedDict, total=False):
     epoch: EpochPlace | None
     in_worker: bool
     outage: str | None
+    own_error: OwnError | None
     thread: str
     failed_ranks: list[int]
     changed_keys: list[str]

@@ -14,7 +14,6 @@ from zrun.state.audit.variables.scopes import Scopes
 from zrun.state.audit.variables.tensors import UnsavedTensors
 from zrun.state.audit.variables.walk import VariableWalk
 from zrun.state.components.train_state import TrainState
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import is_capturing
 
@@ -45,7 +44,6 @@ class VariableAudit:
         self._train_state = train_state
         self._run_state = run_state
         self._continues_epoch = continues_epoch
-        self._guard = Guard("the audit of the loop's variables", context.warn)
         self._scopes = Scopes(creator, context.warn if context.rank == 0 else lambda _: None)
         self._counters = Counters(saved.get("counters", {}))
         # Each rank may have another best loss, and reports with different values would not merge into one.
@@ -80,23 +78,21 @@ class VariableAudit:
 
     def scan(self) -> None:
         """Scan now. Call this at each save, to bring `record` up to date."""
-        if not self._has_begun or self._guard.disabled or is_capturing():
+        if not self._has_begun or is_capturing():
             return
-        with self._guard:
-            self.record["counters"] = {}  # if this scan fails, later saves must not have old values
-            self.record.pop("numbers", None)
-            walk = VariableWalk(self._scopes.read(), self._scopes.is_own, self._train_state, self._run_state())
-            lost = self._counters.compare(walk, has_updated=self._has_updated, continues_epoch=self._continues_epoch)
-            for risk in lost + self._numbers.compare(walk):
-                risk.report(self._context)
-            self.record["counters"] = self._counters.observe(walk)
-            if numbers := self._numbers.observe(walk, self.record["counters"]):
-                self.record["numbers"] = numbers
-            try:
-                self._tensors.observe(walk)
-            except RuntimeError as error:
-                if device_error_code(message_of(error)) is None:  # a device's error is left to the script's next call
-                    raise
+        self.record.pop("numbers", None)
+        walk = VariableWalk(self._scopes.read(), self._scopes.is_own, self._train_state, self._run_state())
+        lost = self._counters.compare(walk, has_updated=self._has_updated, continues_epoch=self._continues_epoch)
+        for risk in lost + self._numbers.compare(walk):
+            risk.report(self._context)
+        self.record["counters"] = self._counters.observe(walk)
+        if numbers := self._numbers.observe(walk, self.record["counters"]):
+            self.record["numbers"] = numbers
+        try:
+            self._tensors.observe(walk)
+        except RuntimeError as error:
+            if device_error_code(message_of(error)) is None:  # a device's error is left to the script's next call
+                raise
 
     def flush(self) -> None:
         """Compare the checksums that have arrived from the device."""

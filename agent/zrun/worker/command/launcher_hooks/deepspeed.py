@@ -11,7 +11,6 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.command_folder import Launch
-from zrun.watch.guard import Guard
 from zrun.worker.command import stand_in
 from zrun.worker.command.launcher_hooks.takeover import (
     TORCHRUNS_DEFAULTS,
@@ -27,7 +26,7 @@ _RANK_ARGUMENT: Final = "--local_rank=${local_rank}"
 
 def hook(hooks: Patches) -> None:
     """Listen to Python's audit event `subprocess.Popen`, which comes just before a process is started."""
-    hooks.on_audit_events(Guard("the take-over of this launch", warn).wrap(_on_popen))
+    hooks.on_audit_events(_on_popen)
 
 
 def _on_popen(_event: str, arguments: tuple[Any, ...]) -> None:
