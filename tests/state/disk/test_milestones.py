@@ -6,7 +6,9 @@ import shutil
 from types import SimpleNamespace
 
 import pytest
+import torch.distributed as dist
 from tests.support.state.checkpointer import Folder, Job, save
+from tests.support.state.scripts import Run, loop
 from tests.support.state.threads import Threads
 
 from zrun.core.errors import CheckpointError
@@ -233,3 +235,18 @@ def test_none_goes_for_the_quota_of_another_folder(disk, hold, monkeypatch):
     with pytest.raises(OSError, match="quota"):
         room.retry_if_disk_full(write, file)
     assert disk.deleted == []
+
+
+@pytest.mark.parametrize("is_default", [False, True])
+def test_a_session_gives_up_only_default_milestones(tmp_path, monkeypatch, is_default):
+    monkeypatch.setattr(room, "holders", [])
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        settings = {"save_every_steps": 5, "keep_every_steps": 5, "keep_every_is_default": is_default}
+        Run(tmp_path).attempt(loop(), **settings)
+    finally:
+        dist.destroy_process_group()
+    for holder in room.holders:
+        holder.free()
+    assert (tmp_path / "checkpoints" / "step-000005").exists() != is_default
+    assert (tmp_path / "checkpoints" / "step-000010").exists()

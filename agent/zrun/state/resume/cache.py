@@ -112,7 +112,7 @@ class Cache:
     def _apply_measurement(self, disk: space.Room) -> None:
         """Store a measurement, and warn if it rules out timed checkpoints. `disk.needed_bytes` is the size of one."""
         self._checkpoint_bytes = disk.needed_bytes
-        self._has_free_space = disk.fits(self._needed_copies)
+        self._has_free_space = self._fits(disk)
         if not self.check_disk_room():
             lack = (
                 f"has {format_size(disk.free_disk_bytes)} free "
@@ -122,6 +122,10 @@ class Cache:
                 f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_free_space else lack}; set checkpoint.dir to a larger disk"
             )
+
+    def _fits(self, disk: space.Room) -> bool:
+        milestones = None if self._is_cache else self._saver.checkpoints.default_milestones
+        return disk.with_freed(milestones).fits(self._needed_copies)
 
     @property
     def counts_other_saves(self) -> bool:
@@ -144,7 +148,7 @@ class Cache:
             self._full_disk.check_again(self._checkpoint_bytes, self._needed_copies)
         if not self._has_free_space:  # others may have freed space since
             disk = space.measure_after(self._checkpoint_bytes, self._directory)
-            self._has_free_space = disk.fits(self._needed_copies)
+            self._has_free_space = self._fits(disk)
         return self._has_free_space and not self.was_full
 
     def note_user_request(self, step: int) -> None:

@@ -18,6 +18,7 @@ from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
 from zrun.restart.saves.save_interval import SaveClock
+from zrun.restart.script_saves import room
 from zrun.state import first_node
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.export_info import describe_models
@@ -25,6 +26,7 @@ from zrun.state.components.progress import Progress, RestoreResult, SaveOutcome,
 from zrun.state.components.train_state import TrainState
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk import space
+from zrun.state.disk.milestones import DefaultMilestones, RoomForScript
 from zrun.state.disk.space import Retention
 from zrun.state.memory.memory_tier import MemoryTier, NoMemoryTier, open_memory_tier
 from zrun.state.saves import stages
@@ -138,6 +140,7 @@ class CheckpointManager:
             aborted=groups.aborted.is_set,
             finite_loss=recorder_of(context).finite_loss,
         )
+        self.default_milestones = self._release_milestones(world_size) if settings.keep_every_is_default else None
         self.frozen_save_policy = FrozenSaves(context, self._checkpointer)
         """Decides whether a save may omit the frozen tensors, which training does not change."""
 
@@ -164,6 +167,15 @@ class CheckpointManager:
         )
         self.due = self._schedule.due
         """Returns whether a periodic save is due. It runs in every step, so no method wraps it."""
+
+    def _release_milestones(self, world_size: int) -> DefaultMilestones | None:
+        """Let the milestones make room for zrun's saves, and for the script's."""
+        milestones = self._checkpointer.release_milestones(self._reports.report_deleted_milestones)
+        if milestones is not None:
+            for_script = RoomForScript(milestones, has_peers=world_size > 1)
+            holder = room.SpaceHolder(milestones.directory, for_script.before_restart, for_script.before_retry)
+            room.holders[:] = [holder]
+        return milestones
 
     def take_over(self, previous: "CheckpointManager") -> None:
         """Continue in the place of an earlier manager of this process, whose connections to the ranks are closed."""
@@ -259,7 +271,9 @@ class CheckpointManager:
 
     def _check_space(self, total_steps: int | None, *, resumed: bool) -> None:
         """Check that the disk has space for the checkpoints that the job will keep."""
-        keep = Retention(self._settings.keep_last, self._settings.keep_every_steps, total_steps)
+        keep = Retention(
+            self._settings.keep_last, self._settings.keep_every_steps, total_steps, self.default_milestones
+        )
         fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=self._context.warn)
         # If the checkpoints seem to fit, a Session checks that again with the real size of each save.
         self._reports.retention_to_check = keep if fits and self._training.uses_session else None
@@ -506,6 +520,7 @@ class NoCheckpoints:
     on_end: Callable[[SaveOutcome], object] | None = None
     unshared = False
     frozen_save_policy: FrozenSaves | None = None
+    default_milestones: DefaultMilestones | None = None
 
     def preview(self) -> Progress | None: ...
 
