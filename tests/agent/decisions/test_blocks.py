@@ -48,10 +48,11 @@ def on_two_nodes():
     return play
 
 
-def seconds_to_kill(play, beats=({}, {}), *, within_s=FOR_EVER_S, **work):
+def seconds_to_kill(play, beats=({}, {}), *, within_s=FOR_EVER_S, stalled=False, **work):
     """Let the ranks go on with these heartbeats and this work. Return None if they outlive `within_s`."""
     began = play.now
-    measured = e.WorkMeasured(**{kind: frozenset(100 + rank for rank in ranks) for kind, ranks in work.items()})
+    pids = {kind: frozenset(100 + rank for rank in ranks) for kind, ranks in work.items()}
+    measured = e.WorkMeasured(**pids, is_storage_stalled=stalled)
     while play.now < began + within_s:
         play.now += TICK_S - 0.2
         read = {rank: heartbeat(rank, watcher_ran_at=play.now, **fields) for rank, fields in enumerate(beats)}
@@ -113,6 +114,19 @@ def test_no_limit_applies_while_any_rank_writes(ranks, writer, pause_s):
     play = in_blocks(*ranks)
     assert seconds_to_kill(play, (AWAITS, {}), writing=[writer]) is None
     assert seconds_to_kill(play, (AWAITS, {})) == about(pause_s)
+
+
+@pytest.mark.parametrize(
+    ("flags", "work", "limit_s"),
+    [
+        (Flag.IN_SAVE_CALL, {}, None),
+        (Flag(0), {"stalled": True}, None),
+        (Flag.IN_SAVE_CALL, {"computing": [0]}, 300),  # as on a GPU that hangs
+        (Flag.AWAITS_PEERS, {"stalled": True}, 2),
+    ],
+)
+def test_a_block_that_sleeps_in_a_save_or_beside_stalled_storage_is_blocked(flags, work, limit_s):
+    assert seconds_to_kill(in_blocks(0), ({"flags": flags}, {}), **work) == (limit_s and about(limit_s))
 
 
 def test_the_writes_of_a_rank_that_trains_on_are_no_save():

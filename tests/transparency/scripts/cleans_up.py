@@ -37,7 +37,7 @@ def train_until_ctrl_c(model):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float(step < 3))
     options = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "logging_strategy": "no"}
-    arguments = TrainingArguments("../out", max_steps=5000, **options)
+    arguments = TrainingArguments("../out", max_steps=5000, ddp_find_unused_parameters=False, **options)
     rows = [{"x": x} for x in DATA]
     Trainer(model, arguments, train_dataset=rows, optimizers=(optimizer, scheduler), callbacks=[Pace()]).train()
 

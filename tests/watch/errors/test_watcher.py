@@ -70,6 +70,22 @@ def test_an_escaping_exception_is_reported_during_cleanup_with_its_raise_time(ba
     assert leaving["at"] <= float(bare.out()), "while the cleanup still runs"
 
 
+def test_the_heartbeat_shows_what_the_cleanup_waits_for(bare: Stage) -> None:
+    text = f"""{WAIT_FOR_TWO_CHECKS}
+from zrun.core.ipc.heartbeat import Flag
+def look():
+    wait_for_two_checks()
+    print([flag.name for flag in (Flag.AWAITS_PEERS, Flag.IN_SAVE_CALL) if current_rank().has_flag(flag)])
+try:
+    raise ValueError
+finally:
+    for module in ("torch.distributed.distributed_c10d", "torch.serialization", "other"):
+        exec("look()", dict(__name__=module, look=look))
+"""
+    reported(bare, text)
+    assert bare.out().splitlines() == ["['AWAITS_PEERS']", "['IN_SAVE_CALL']", "[]"]
+
+
 def test_a_retry_loop_is_never_reported_as_escaping(bare: Stage) -> None:
     kinds = reported(bare, RETRY)
     assert kinds[0] == "last-words"

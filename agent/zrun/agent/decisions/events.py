@@ -180,6 +180,8 @@ class WorkMeasured:
     moving_data: frozenset[int] = frozenset()
     writing: frozenset[int] = frozenset()
     """These have written files or uploaded as a save does, or were blocked in a file system."""
+    is_storage_stalled: bool = False
+    """The job's folders do not answer the agent either."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ script's files, whose file system may be stalled.
 """
 
 import contextlib
+import math
 import os
 import platform
 from collections.abc import Iterator, Sequence
@@ -96,7 +97,8 @@ class CleanupWork:
             uploads = transferred >= BUSY_IO * elapsed_s and after.collectives == before.collectives
             if writes or uploads or before.file_calls & after.file_calls:
                 writing.add(pid)
-        return WorkMeasured(frozenset(computing), frozenset(moving_data), frozenset(writing))
+        is_stalled = activity.storage_may_block(math.inf)
+        return WorkMeasured(frozenset(computing), frozenset(moving_data), frozenset(writing), is_stalled)
 
 
 def _sample(worker: WorkerRecord, rank_pids: set[int], traffic: dict[int, int], activity: Activity) -> _Sample:

@@ -29,8 +29,9 @@ _EVERY_S: Final = 0.05
 _JOIN_TIMEOUT_S: Final = 1.0
 _RECHECK_S: Final = 0.02
 """The delay before a new exception is checked again. Most are handled by then."""
-_WAITING_MODULES: Final = ("torch.distributed.distributed_c10d", "torch.distributed._functional_collectives")
+_WAITING_MODULES: Final = {"torch.distributed.distributed_c10d", "torch.distributed._functional_collectives"}
 """These have torch's collectives, and `destroy_process_group`."""
+_SAVING_MODULES: Final = {"torch.serialization", "safetensors.torch", "torch.distributed.checkpoint.filesystem"}
 
 
 class Watcher:
@@ -61,6 +62,7 @@ class Watcher:
         """The serial numbers of the exceptions that were last reported as fatal and as caught."""
         self._analyzed: tuple[int, ...] = ()
         """The exception and its position at the last analysis, which is repeated only once they change."""
+        self._cleanup_flags: list[Flag] = []
         self._wait_s = _EVERY_S
         self._thread = threading.Thread(target=self._run, name="zrun-watcher", daemon=True)
         self._stopping = False
@@ -130,21 +132,27 @@ class Watcher:
         elif self._rank.reported_error_serial and not self._rank.has_script_ended:
             self._withdraw_report()
 
-        if error is not None and self._awaits_peers(error):
-            self._rank.raise_flag(Flag.AWAITS_PEERS)
-        elif self._rank.has_flag(Flag.AWAITS_PEERS):
-            self._rank.lower_flag(Flag.AWAITS_PEERS)
+        if error is not None or self._cleanup_flags:
+            self._show_cleanup([] if error is None else self._describe_cleanup(error))
 
-    def _awaits_peers(self, error: BaseException) -> bool:
-        """Whether the code that runs for `error` is waiting for other ranks."""
-        heartbeat = self._rank.heartbeat
-        pending = heartbeat.current_collective_name() if heartbeat is not None else None
-        # One that was pending at the error may stay so for ever, although nothing waits for it.
-        if pending is not None and pending != report.collective_at_origin(error):
-            return True
+    def _describe_cleanup(self, error: BaseException) -> list[Flag]:
+        """Return the flags that tell the agent what the code that runs for `error` is waiting for."""
         innermost = sys._current_frames().get(self._main_thread_id)  # noqa: SLF001 - documented
         frames = traceback.walk_stack(innermost) if innermost is not None else ()
-        return any(frame.f_globals.get("__name__") in _WAITING_MODULES for frame, _ in frames)
+        modules = {str(frame.f_globals.get("__name__")) for frame, _ in frames}
+        heartbeat = self._rank.heartbeat
+        pending = heartbeat.current_collective_name() if heartbeat is not None else None
+        # A collective that was pending at the error may stay so for ever, although nothing waits for it.
+        if modules & _WAITING_MODULES or pending not in (None, report.collective_at_origin(error)):
+            return [Flag.AWAITS_PEERS]
+        return [Flag.IN_SAVE_CALL] if modules & _SAVING_MODULES else []
+
+    def _show_cleanup(self, flags: list[Flag]) -> None:
+        for flag in {*self._cleanup_flags} - {*flags}:
+            self._rank.lower_flag(flag)
+        for flag in flags:
+            self._rank.raise_flag(flag)
+        self._cleanup_flags = flags
 
     def _is_reportable(self, error: BaseException) -> bool:
         if self._rank.has_script_ended:  # the main thread sends the final report itself

@@ -247,6 +247,8 @@ class Flag(IntFlag):
     """Only Python's teardown remains. Not raised if the script survives a SIGTERM, or has a file open for writing."""
     AWAITS_PEERS = 1 << 18
     """With an exception in flight, the script waits for other ranks: in a collective, or to destroy its group."""
+    IN_SAVE_CALL = 1 << 19
+    """With an exception in flight, the script is inside `torch.save` or a call like it."""
     AWAITS_CHILDREN = 1 << 20
     """The script is blocked until one of its own ranks ends, or a process that has started one."""
     WARNED = 1 << 24

@@ -46,7 +46,10 @@ def record_work(state: NodeState, event: WorkMeasured) -> None:
         # A rank that waits for others uses its CPU only to spin.
         if worker.pid in event.computing and not _awaits_peers(worker):
             worker.computed_at = state.now
-        if worker.pid in event.writing:
+        # /proc does not show every wait for storage, such as that of an object store's client.
+        may_save = Flag.IN_SAVE_CALL in worker.flags or (worker.is_in_block and event.is_storage_stalled)
+        is_blocked = may_save and worker.pid not in event.computing and not _awaits_peers(worker)
+        if worker.pid in event.writing or is_blocked:
             worker.wrote_at = state.now
 
 
