@@ -14,7 +14,7 @@ from zrun.core import env
 from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.ipc.heartbeat import Phase, RankMemory
+from zrun.core.ipc.heartbeat import Phase, RankMemory, StopKind
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage.path import parse_location
 from zrun.restart.saves.save_interval import SaveClock
@@ -49,6 +49,7 @@ _READY, _NOT_READY, _LATE = range(3)
 """A rank's vote on saving the current step."""
 _ABANDONED_AFTER_S: Final = 10.0
 """How long a save in progress may take after training has raised. It is then abandoned."""
+_ABANDON_POLL_S: Final = 0.05
 _AWAITED_BYTES: Final = 32 << 20
 """The first step waits for an initial checkpoint of up to this size per rank, because that is written quickly."""
 _HELD_S: Final = 10.0
@@ -427,10 +428,15 @@ class CheckpointManager:
     def abandon(self) -> None:
         """After an exception, wait briefly for the save in progress, which needs the other ranks to finish."""
         checkpointer = self._checkpointer
-        if checkpointer.in_flight_step is not None and not checkpointer.wait(_ABANDONED_AFTER_S):
-            self._context.warn(
-                f"the save of step {checkpointer.in_flight_step} did not finish in time and was abandoned"
-            )
+        deadline = time.monotonic() + _ABANDONED_AFTER_S
+        while (step := checkpointer.in_flight_step) is not None and not checkpointer.wait(_ABANDON_POLL_S):
+            # HOLD says that the attempt has failed, and has snapshots. The agent would take this wait for the script's
+            # own cleanup, and so delay the restart.
+            if (request := self._context.stop_request()) is not None and request.kind is StopKind.HOLD:
+                return
+            if time.monotonic() >= deadline:
+                self._context.warn(f"the save of step {step} did not finish in time and was abandoned")
+                return
 
     # The three parts of one save
 
