@@ -130,8 +130,11 @@ class World:
 
 
 @pytest.fixture(autouse=True)
-def _without_searching_the_heap():
-    with patch("zrun.state.session.other_loaders._find_persistent_loaders", list):
+def _with_short_searches():
+    with (
+        patch("zrun.state.session.other_loaders._find_persistent_loaders", list),
+        patch("zrun.watch.rank.set_up_seeds._MAX_BLOCKS", 30),
+    ):
         yield
 
 
