@@ -35,6 +35,8 @@ _DIES_IN = 7
 _NO_FEATURES = (
     # These guard, report and describe errors. Nothing can report an error of theirs.
     "zrun.core.",
+    "zrun.restart.resume.guards",
+    "zrun.watch.rank.optional_parts",
     "zrun.watch.errors.report",
     "zrun.watch.errors.own_errors",
     "zrun.watch.errors.hook_frames",

@@ -35,7 +35,8 @@ def report_training(trainer: Any) -> None:
 def install(patches: Patches, rank: RankContext) -> None:
     """Report Lightning's steps, evaluations and saves."""
     observers = Observers(patches, rank)
-    patches.around("call._call_callback_hooks", _Progress(observers).dispatch)
+    is_optional = rank.settings.on_bad_loss == "off"  # otherwise it also checks the loss, on all ranks together
+    patches.around("call._call_callback_hooks", _Progress(observers).dispatch, optional=is_optional)
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)
 
     def before_read(loop: Any, *_: Any, **__: Any) -> None:
