@@ -16,15 +16,19 @@ from benchmarks.schedules import RANKS_PER_NODE, Attempt, Copies, Workload
 
 from zrun.cli.launcher.allocation import NODE_WAIT_S
 from zrun.core.ids import JobId
+from zrun.core.states import FaultClass
 from zrun.decisions import events
 from zrun.decisions.final_save import WRITER_START_S, SaveTimes
 from zrun.decisions.hang import timeouts
-from zrun.decisions.hang.patience import NCCL_TIMEOUT_S, idle_patience_s
+from zrun.decisions.hang.deadline import find_deadline
+from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
+from zrun.decisions.hang.stall import Activity, Stall
 from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.job.state import Incident
 from zrun.decisions.policy import CURRENT_POLICY
 from zrun.launch.supervisor import lost_nodes
 from zrun.spec.job import JobSpec, spec_to_dict
-from zrun.wire.report import Doing
+from zrun.wire.report import Doing, Protection
 
 DAY_S: Final = 86400.0
 FAULTS: Final = ("crash", "hang", "crash", "node", "crash", "hang", "notice")
@@ -110,9 +114,13 @@ class Days:
         )
         self._copies = Copies()
         self._now = 0.0
+        self._hangs: list[Incident] = []
+        """Those of this week's job. Each one that zrun has ended lengthens its wait for the next."""
 
         moments = random.Random(0)
         for day, fault in enumerate(faults, 1):
+            if day % 7 == 1:
+                self._hangs = []
             self._wait("time limit: start", model.cold_s)
             if fault:
                 self._recover(fault, self._train(moments.uniform(0, 0.95 * DAY_S)))
@@ -182,6 +190,7 @@ class Days:
         machine.handle(events.Submitted(machine.job.job, spec_to_dict(_SPEC), "/run", policy=CURRENT_POLICY), 1, 0)
         machine.handle(events.NodeHeard("node", "boot", Doing.IDLE, 0, 0), 2, 0)
         machine.handle(events.AttemptStarted(1, 1, 0), 3, started_at)
+        machine.handle(events.ProtectionReported(1, Protection(saver="zrun", loop="framework")), 4, started_at)
 
         blind_s = timeouts.FACTOR * STEP_S
         suspicion = events.Suspected(
@@ -196,8 +205,21 @@ class Days:
             timeout_s=self._timeout_s,
             snapshot_step=self._copies.after_crash(),
         )
-        patience_s = idle_patience_s(machine.job, suspicion, started_at + attempt.step * STEP_S + blind_s)
-        return min(blind_s + patience_s, self._timeout_s)
+        began_at = started_at + attempt.step * STEP_S
+        stall = Stall(
+            Activity.STUCK,
+            began_at=began_at,
+            idle_since=began_at,
+            patience_from=began_at + blind_s,
+            awaited_since=began_at,
+            bare_timeout_s=self._timeout_s,
+            timeout_s=self._timeout_s,
+            torch_timeout_s=self._timeout_s,
+        )
+        machine.job.incidents = list(self._hangs)
+        seconds = find_deadline(machine.job, suspicion, stall) - began_at
+        self._hangs.append(Incident(0, -1, FaultClass.HANG, 0.0, "", suspected=suspicion, stood_s=seconds))
+        return seconds
 
 
 @cache

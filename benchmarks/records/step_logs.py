@@ -8,8 +8,10 @@ missing here.
 
 The detectors get a report once a second, as from an agent, on default settings. A report shows an idle CPU and no
 collectives, so that nothing excuses a long step. A suspicion that ends before the console would announce it is
-counted apart. Many of these runs enlarge their batches on purpose.
-A slowdown counts as false unless the log's own mean step is longer after the reported step than before it.
+counted apart. So is a first step that is named within its limit: a real one compiles, and is only called busy.
+
+Many of these runs enlarge their batches on purpose. A slowdown counts as false unless the log's own mean step is longer
+after the reported step than before it.
 """
 
 import argparse
@@ -102,6 +104,8 @@ def replay_steps(steps_s: list[float]) -> Iterator[tuple[str, str]]:
         for event in hangs.check_ranks({0: row}, now, {}, {0: "node"}, 0):
             if isinstance(event, Suspected) and not event.cleared:
                 kind = "announced hang" if steps_s[done] >= IDLE_PAUSE_S else "unannounced pause"
+                if not done and event.stall.is_early:
+                    kind = "long first step"
                 yield kind, f"step {done + 1} takes {steps_s[done]:.1f} s: {event.because[0]}"
         if done > 1:
             since = slowness.steady_since

@@ -49,6 +49,7 @@ def test_a_hang_shows_its_line_and_one_collective_and_then_its_cost(tmp_path, op
         expect(page.locator(".cause")).to_contain_text("at train.py:12")
         expect(page.locator(".cause h2")).to_contain_text("all_reduce #166")
         expect(page.locator(".reason")).to_contain_text("watchdog.patience")
+        expect(page.locator(".stall")).to_contain_text("idle. Unless it goes on, zrun ends the attempt at")
         rows = page.locator(".rank-table tbody tr")
         expect(rows.nth(0)).to_contain_text("all_reduce #166")
         expect(rows.nth(1)).to_contain_text("hung")

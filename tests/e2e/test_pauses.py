@@ -48,7 +48,7 @@ def test_with_notify_a_hang_is_reported_and_never_ends_the_job(make_job: MakeJob
 
 
 @pytest.mark.extended
-def test_working_pauses_are_no_incidents_and_a_repeated_idle_one_is_waited_for(make_job):
+def test_working_pauses_are_no_incidents_and_an_idle_one_is_waited_for(make_job):
     job = make_job(f"{SCRIPTS / 'pauses.py'} 6 compute child output idle", extra="watchdog: {step: 2s}\n")
     job.start()
     job.until("the script's timeout", lambda: "the script's process groups" in str(job.status().get("limits")))
@@ -56,7 +56,7 @@ def test_working_pauses_are_no_incidents_and_a_repeated_idle_one_is_waited_for(m
     assert job.verdict["attempt"] == 1
     [idle] = job.verdict["incidents"]
     assert (idle["id"], idle["suspicion"], idle["rank"]) == (4, True, 0), job.story()
-    assert "it has stalled here before" in (job.run_dir / "events.jsonl").read_text()
+    assert "not proved" in (job.run_dir / "events.jsonl").read_text()
 
 
 @pytest.mark.long

@@ -149,7 +149,7 @@ IN_PLACE = [
     *(
         Case(f"in-place-wait-for-{what}", in_place(f"--nproc-per-node 2 waits.py {waits}"), "final/.metadata",
              check=checks.said(notice), warns=notice, random_files=("final/.metadata",))
-        for what, waits, notice in [("a-lock", "65 0", "waiting 10 min in all"), ("the-last-save", "0 70", "zrun ends it after 600 s")]
+        for what, waits, notice in [("a-lock", "65 0", "zrun ends the attempt at"), ("the-last-save", "0 70", "zrun ends it after 600 s")]
     ),
 ]
 

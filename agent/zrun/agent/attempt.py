@@ -75,6 +75,7 @@ class Attempt:
 
         # A rank's steps can also be read from its printed lines: the logs feed `steps`, and the monitor reads it.
         steps = LogSteps(spec.watchdog.log_pattern)
+        self.log_steps = steps
         try:
             self.heartbeats = HeartbeatMonitor(paths.shm_dir, ranks, time.monotonic(), steps)
             self._wake = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
@@ -168,6 +169,7 @@ class Attempt:
         else:
             if group not in self.group_heartbeats:
                 monitor = HeartbeatMonitor(self.paths.shm_dir, [], time.monotonic(), LogSteps(None))
+                monitor.script_steps = self.log_steps
                 self.group_heartbeats[group] = monitor
             self._monitor_rank(self.group_heartbeats[group], rank, block_name)
 

@@ -54,6 +54,7 @@ def build_job_report(
     }
     # Each stalled rank's position in the collectives of its process groups.
     standings = attempt.reported_heartbeats.group_positions(record.ranks, now) if attempt is not None else {}
+    stall_lines = attempt.stack_sampler.stall_lines if attempt is not None else {}
 
     return JobReport(
         doing=state.doing,
@@ -108,6 +109,8 @@ def build_job_report(
         collective_timeout_s=record.collective_timeout_s,
         standbys=standbys,
         collective_limit_s=record.collective_limit_s,
+        group_timeouts={str(code): timeouts for code, timeouts in record.group_timeouts.items()} if standings else {},
+        stall_lines={str(rank): line for rank, line in stall_lines.items()},
         source_lines={str(worker.rank): worker.where for worker in record.living_ranks if worker.where},
         source_calls={str(worker.rank): worker.library_call for worker in record.living_ranks if worker.library_call},
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living_ranks if worker.loader_where},
@@ -127,7 +130,7 @@ def build_job_report(
         appended=_appended(state, attempt),
         unwatched=any(Flag.UNWATCHED in worker.flags for worker in record.workers.values()),
         group=record.reported_group.number if record.reported_group else 0,
-        group_is_idle=record.reported_group is not None and record.reported_group.is_idle,
+        group_is_idle=_is_group_idle(state, attempt),
         session=all(Flag.USES_SESSION in worker.flags for worker in record.ranks.values()),
         snapshot=held_snapshot(state),
         persisted=state.persist_result,
@@ -153,6 +156,14 @@ def total_steps(state: NodeState) -> int:
     record = state.record
     first = record.ranks[min(record.ranks)].heartbeat if record.ranks else None
     return first.total_steps if first and first.total_steps else record.total_steps
+
+
+def _is_group_idle(state: NodeState, attempt: Attempt | None) -> bool:
+    """A script that prints its steps is expected to go on with that, even while the ranks that it has started rest."""
+    group = state.record.reported_group
+    if group is None:
+        return False
+    return group.is_halted if attempt is not None and attempt.log_steps.has_steps else group.is_idle
 
 
 def _largest(of_ranks: list[float | None]) -> float | None:

@@ -4,17 +4,33 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from zrun.agent.decisions.idle_start import IdleStart, StartingRank, is_before_steps
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.launch.torchrun import users_code
 from zrun.agent.monitor import stacks as monitor_stacks
-from zrun.agent.monitor.heartbeats import HeartbeatMonitor
+from zrun.agent.monitor.heartbeats import HeartbeatMonitor, moved_at
 from zrun.agent.monitor.stack_activity import place_of
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.core.diagnosis.user_code import format_call
+from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.decisions.hang.stall import NAMED_AFTER_S
 from zrun.spec.job import JobSpec
+
+_LOCATED_AFTER_S: Final = NAMED_AFTER_S - 5.0
+_UNUSUAL_FACTOR: Final = 1.25
+"""Both are a little less than what the hang detector allows before it names a stall."""
+
+
+@dataclass(slots=True)
+class _Stall:
+    began_at: float
+    phase: Phase
+    seconds: float = 0.0
+    is_located: bool = False
 
 
 class StackSampler:
@@ -35,6 +51,11 @@ class StackSampler:
         self._targets = targets
         self.idle_start = IdleStart()
         """Decides when to tell the user that ranks stand idle before their first step."""
+        self.stall_lines: dict[int, str] = {}
+        """The line of each rank that has made no progress for long. Such a rank need not be a suspect."""
+        self._stalls: dict[int, _Stall] = {}
+        self._longest_stalls_s: dict[tuple[int, Phase], float] = {}
+        """By rank and phase."""
         self._sampling: asyncio.Task[None] | None = None
 
     @property
@@ -53,6 +74,38 @@ class StackSampler:
         if due and not self._is_busy:
             chosen = self._targets(worker for worker in living if worker.rank in due)
             self._sampling = asyncio.get_running_loop().create_task(self._sample(chosen))
+        self._locate_stalled_ranks(living)
+
+    def _locate_stalled_ranks(self, living: Sequence[WorkerRecord]) -> None:
+        """Take one stack of each rank that has stalled for long, unless it has paused as long in this phase before."""
+        due = []
+        for worker in living:
+            if worker.heartbeat is None or worker.flags & (Flag.REPLACED | Flag.FINISHED | Flag.ERROR_REPORT):
+                continue
+            stall = self._follow_stall(worker.rank, moved_at(worker.heartbeat), worker.heartbeat.phase)
+            usual_s = self._longest_stalls_s.get((worker.rank, stall.phase), 0.0)
+            if not stall.is_located and stall.seconds >= max(_LOCATED_AFTER_S, _UNUSUAL_FACTOR * usual_s):
+                due.append(worker)
+
+        if due and self._spec.watchdog.enabled and not self._is_busy:
+            for worker in due:
+                self._stalls[worker.rank].is_located = True
+            self._sampling = asyncio.get_running_loop().create_task(self._store_stall_lines(self._targets(due)))
+
+    def _follow_stall(self, rank: int, began_at: float, phase: Phase) -> _Stall:
+        stall = self._stalls.get(rank)
+        if stall is None or stall.began_at != began_at:
+            if stall is not None and stall.is_located:
+                self._longest_stalls_s[rank, stall.phase] = stall.seconds
+            self.stall_lines.pop(rank, None)
+            stall = self._stalls[rank] = _Stall(began_at, phase)
+        stall.seconds = time.monotonic() - began_at if began_at else 0.0
+        return stall
+
+    async def _store_stall_lines(self, targets: list[DumpTarget]) -> None:
+        with contextlib.suppress(OSError):
+            lines = await self._find_lines(targets)
+            self.stall_lines |= {rank: line for rank, line in lines.items() if self._stalls[rank].is_located}
 
     async def _sample(self, targets: list[DumpTarget]) -> None:
         try:
@@ -81,12 +134,14 @@ class StackSampler:
             self._sampling = asyncio.get_running_loop().create_task(self._name_idle_ranks(chosen))
 
     async def _name_idle_ranks(self, targets: list[DumpTarget]) -> None:
-        """Tell `idle_start` where each rank stands: at a line of the user's code, or else in a library's function."""
         with contextlib.suppress(OSError):
-            stacks = TakenStacks({target.worker.rank: await stack_of(target) for target in targets})
-            user_code = users_code(self._spec)
-            lines = monitor_stacks.user_lines(stacks, user_code, Path(self._spec.workdir))
-            calls = monitor_stacks.library_calls(stacks, user_code, in_torch=True)
-            self.idle_start.create_finding(
-                calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()}
-            )
+            self.idle_start.create_finding(await self._find_lines(targets))
+
+    async def _find_lines(self, targets: list[DumpTarget]) -> dict[int, str]:
+        """Return where each rank stands: at a line of the user's code, or else in a library's function."""
+        texts = await asyncio.gather(*map(stack_of, targets))
+        stacks = TakenStacks({target.worker.rank: text for target, text in zip(targets, texts, strict=True)})
+        user_code = users_code(self._spec)
+        lines = monitor_stacks.user_lines(stacks, user_code, Path(self._spec.workdir))
+        calls = monitor_stacks.library_calls(stacks, user_code, in_torch=True)
+        return calls | {rank: format_call(line, calls.get(rank)) for rank, line in lines.items()}

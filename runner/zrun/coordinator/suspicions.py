@@ -12,6 +12,7 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.decisions.events import RankPath, Suspected, Suspended
 from zrun.decisions.hang.paths import add_source_lines
+from zrun.decisions.hang.stall import has_new_facts
 from zrun.wire.report import JobReport
 
 _Value = TypeVar("_Value")
@@ -57,6 +58,8 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
 
     # The texts and durations change with time, so only the substance is compared.
     if {path.where for path in journaled.paths} != {path.where for path in event.paths}:
+        return True
+    if has_new_facts(journaled.stall, event.stall):
         return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
     return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, "own_code", "side_lines"))

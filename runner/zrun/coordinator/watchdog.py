@@ -125,6 +125,7 @@ def _detect_hangs(
     }
     errors = _merge_by_rank(report.communicator_errors for report in reports)
     _update_detector(detector, job, reports)
+    job.watchdog_state.stall_lines = _merge_by_rank(report.stall_lines for report in reports)
 
     events = detector.check_ranks(
         rows,
@@ -179,6 +180,7 @@ def _update_detector(detector: HangDetector, job: JobRecord, reports: Sequence[J
     detector.deliberate_waits = _merge_by_rank(report.waiting for report in reports)
     detector.meeting_positions = _merge_by_rank(report.meetings for report in reports)
     detector.uses_session = all(report.session for report in reports)
+    detector.group_timeouts = _merge_by_rank(report.group_timeouts for report in reports)
     collective_limit_s = max((report.collective_limit_s for report in reports), default=0.0)
     detector.collective_wait_limit = collective_limit(job.spec.watchdog, collective_limit_s)
 

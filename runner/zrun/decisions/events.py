@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from zrun.decisions.hang.stall import Stall
 from zrun.decisions.policy import Policy
 from zrun.wire.blocks import NO_BLOCKS, BlockStatus
 from zrun.wire.findings import Finding
@@ -307,6 +308,9 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """A suspect serves connections or reads stdin, or all ranks poll. `busy` is set too."""
     own_code: bool = False
     """The job has no Session, and a suspect stalls in the script's own code: not in a collective or on a device."""
+
+    stall: Stall | None = None
+    """The facts from which the deadline follows. A proof may have none, and no event before policy V10 has any."""
 
     # Further places for the report
     sides: list[int] = []

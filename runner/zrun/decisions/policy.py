@@ -39,6 +39,8 @@ class Policy(IntEnum):
     """zrun 0.7.0."""
     V9 = 9
     """zrun 0.8.0."""
+    V10 = 10
+    """The release after 0.8.0."""
 
 
 CURRENT_POLICY: Final = max(Policy)

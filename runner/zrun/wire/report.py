@@ -53,13 +53,21 @@ class Doing(StrEnum):
 
 
 class Wait(StrEnum):
-    """How a stalled rank waits on purpose."""
+    """What a stalled rank waits for. All but the last three are waits on purpose."""
 
     LISTENS = "listens"
     """It is a server that waits for a connection."""
     READS_STDIN = "reads-stdin"
     POLLS = "polls"
     """It keeps sleeping and waking up, as in a loop that waits for a file."""
+    CHILD = "child"
+    """It has started a process, which may work elsewhere, as ssh or `sbatch --wait` do."""
+    JOINS = "joins"
+    """It waits in torch's store for the other members of a new process group."""
+    BLOCKED = "blocked"
+    """It is blocked in a file system."""
+    LOCKED = "locked"
+    """It waits for a batch, and every thread of a loader worker waits for a lock."""
 
 
 class CheckpointInfo(msgspec.Struct, frozen=True):
@@ -278,7 +286,7 @@ class JobReport(msgspec.Struct, frozen=True):
     stages: dict[str, list[int]] = {}
     """rank -> the pipeline stages that it runs, if any."""
     waiting: dict[str, Wait] = {}
-    """rank -> how it waits; only suspects of a hang are examined."""
+    """rank -> what it waits for, if it has stalled."""
     appended: list[str] = []
     """The data files that the ranks of `attempt` opened for appending; once they have ended, those that grew."""
     bad_losses: list[BadLoss] = []
@@ -340,6 +348,10 @@ class JobReport(msgspec.Struct, frozen=True):
     """rank -> its position in zrun's own exchanges, while it stands still."""
     previous_collectives: dict[str, list[list[int]]] = {}
     """Like `standings`, with the collective before the newest in each group."""
+    group_timeouts: dict[str, tuple[float, float]] = {}
+    """group -> its timeout, and the one that it would have under torchrun; only while there are `standings`."""
+    stall_lines: dict[str, str] = {}
+    """rank -> its source line, if it has made no progress for long. Unlike `source_lines`, this needs no incident."""
 
     # The script's own cleanup
     blocks: BlockStatus = NO_BLOCKS

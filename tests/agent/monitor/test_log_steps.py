@@ -80,3 +80,14 @@ def test_without_a_pattern_nothing_is_read(heartbeat: HeartbeatState) -> None:
     steps = LogSteps(None)
     steps.scan(0, ["step 7\n"], 10.0)
     assert steps.apply_to({0: heartbeat})[0] is heartbeat
+
+
+@pytest.mark.parametrize("own_step", [0, 7])
+def test_the_scripts_printed_steps_are_progress_of_the_ranks_that_it_has_started(heartbeat, own_step):
+    member = replace(heartbeat, step=own_step, completed_step=own_step, progress_at=5.0, step_s=0.1)
+    steps = LogSteps(PATTERN)
+    assert (steps.has_steps, steps.apply_to_member(member)) == (False, member)
+    steps.scan(0, ["step 1\n"], 10.0)
+    steps.scan(0, ["step 2\n"], 70.0)
+    seen = steps.apply_to_member(member)
+    assert (steps.has_steps, seen.progress_at, seen.step_s, seen.step) == (True, 70.0, 60.0, own_step or 2)

@@ -130,7 +130,8 @@ def test_a_joined_rank_that_shadows_one_bucket_at_a_time_proves_nothing(ranks, b
     ranks[1].start("all_reduce", size=0, blocking=True)
     assert not suspicion(ranks[:2]).provable
     ranks[0].phase = ranks[1].phase = Phase.EVAL
-    assert suspicion(ranks[:2], quiet_s=60.0) is None
+    assert suspicion(ranks[:2], quiet_s=40.0) is None
+    assert not suspicion(ranks[:2], quiet_s=60.0).provable
 
 
 def test_a_rank_with_a_collective_pending_for_long_is_free_to_pause(ranks):

@@ -36,6 +36,11 @@ def wait(watch: Watch, seconds: int, *flags: F, **more: Any) -> list[Any]:
     return found
 
 
+def past_limit(events: list[Any]) -> list[Any]:
+    """Leave out the stalls that are only named, before their limit."""
+    return [event for event in events if not event.cleared and not event.stall.is_early]
+
+
 def test_a_rank_that_sleeps_in_a_loop_without_an_optimizer_is_named() -> None:
     [found] = wait(watch_of(6), 10)
     assert isinstance(found, Suspected)
@@ -43,10 +48,12 @@ def test_a_rank_that_sleeps_in_a_loop_without_an_optimizer_is_named() -> None:
     assert "no steps reported; 998 collectives ran, at most 1 s apart" in found.because[0]
 
 
-def test_the_suspicion_is_withdrawn_once_the_rank_works() -> None:
+def test_a_suspect_that_begins_to_work_gets_the_time_of_a_setup_again() -> None:
     watch = watch_of(6)
-    assert [event.cleared for event in wait(watch, 10)] == [False]
-    assert [event.cleared for event in wait(watch, 3, cpu_cores_used=0.5)] == [True]
+    assert [event.busy for event in past_limit(wait(watch, 10))] == [False]
+    rows = [inside(0, 11, collectives_entered=999, **SETUP), row(1, 11, F.ACTIVE, collectives_entered=998, **SETUP)]
+    [found] = watch.look(rows, 1.0)
+    assert (found.busy, found.stall.is_early, found.stall.timeout_s) == (True, True, 1800.0)
 
 
 @pytest.mark.parametrize("sign", [{"cpu_cores_used": 0.5}, {"state": "D"}])
@@ -57,26 +64,23 @@ def test_a_rank_that_prepares_data_while_others_wait_has_the_time_of_a_setup(sig
 
 def test_after_collectives_that_may_have_sent_weights_there_is_more_time() -> None:
     watch = watch_of(2)
-    assert wait(watch, 58) == []
-    assert wait(watch, 70) != []
+    assert past_limit(wait(watch, 58)) == []
+    assert past_limit(wait(watch, 70)) != []
 
 
 def test_a_few_collectives_are_no_loop() -> None:
     watch = Watch(warm=False)
     for second in range(1, 200):
-        assert (
-            watch.look(
-                [inside(0, second, collectives_entered=4, **SETUP), row(1, second, collectives_entered=3, **SETUP)], 1.0
-            )
-            == []
-        )
+        rows = [inside(0, second, collectives_entered=4, **SETUP), row(1, second, collectives_entered=3, **SETUP)]
+        assert past_limit(watch.look(rows, 1.0)) == []
 
 
 def test_nobody_waits_for_ranks_that_all_sleep() -> None:
     watch = watch_of(6)
     for second in range(200):
-        assert watch.look([row(r, float(second), collectives_entered=120, **SETUP) for r in (0, 1)], 1.0) == []
+        rows = [row(r, float(second), collectives_entered=120, **SETUP) for r in (0, 1)]
+        assert past_limit(watch.look(rows, 1.0)) == []
 
 
 def test_a_limit_of_setup_that_is_stated_wins() -> None:
-    assert wait(watch_of(6, Watchdog(setup_s=300.0)), 200) == []
+    assert past_limit(wait(watch_of(6, Watchdog(setup_s=300.0)), 200)) == []

@@ -349,7 +349,7 @@ SITUATIONS = [
     ),
     Situation(
         "a phase of the script's own",
-        [row(0, 50.0, phase=Phase.OWN), inside(1, 50.0)],
+        [row(0, 50.0, F.ACTIVE, phase=Phase.OWN), inside(1, 50.0)],
         None,
         watchdog=Watchdog(phases_s={"tokenize": 3600.0}),
     ),
@@ -389,16 +389,17 @@ def test_a_sleeping_rank_is_named_within_five_seconds_at_steps_of_50_ms() -> Non
 
 
 def test_file_activity_does_not_delay_a_suspicion_and_is_reported_with_it() -> None:
-    watch = Watch(ranks=2)
+    watch = Watch(Watchdog(patience_s=30.0), ranks=2)
     assert watch.named([inside(0, 2.4, cpu_cores_used=0.0), row(1, 2.5, F.IO_MOVING)]).busy
-    assert watch.look([inside(0, 3.4), row(1, 3.5)], after=1.0) == [], "reading has its pauses"
+    assert watch.look([inside(0, 3.4), row(1, 3.5, F.ACTIVE)], after=1.0) == [], "reading has its pauses"
     [found] = watch.look([inside(0, 6.4), row(1, 6.5)], after=3.0)
     assert isinstance(found, Suspected)
     assert (found.ranks, found.busy, found.cleared) == ([1], False, False)
 
 
-def test_a_stack_inside_a_save_or_a_compilation_defers_termination_like_file_activity() -> None:
-    watch = Watch(ranks=2)
+def test_a_stack_inside_a_save_or_a_compilation_stops_a_patience_that_the_user_has_set() -> None:
+    assert not Watch(ranks=2).named([inside(0, 2.4), row(1, 2.5, F.AT_WORK)]).busy
+    watch = Watch(Watchdog(patience_s=30.0), ranks=2)
     found = watch.named([inside(0, 2.4), row(1, 2.5, F.AT_WORK)])
     assert found.busy
     assert "rank 1 is saving, compiling or evaluating, according to the stack" in found.because
@@ -407,6 +408,8 @@ def test_a_stack_inside_a_save_or_a_compilation_defers_termination_like_file_act
 def test_ranks_that_compute_while_nobody_waits_are_named_and_not_ended_soon() -> None:
     """Games are played, or numbers computed from a whole epoch; in a collective it would be a hang."""
     computing = Watch(ranks=2).named(all_of(row, [3.1] * 2, cpu_cores_used=1.0))
+    assert computing.busy
+    computing = Watch(Watchdog(patience_s=30.0), ranks=2).named(all_of(row, [3.1] * 2, cpu_cores_used=1.0))
     assert computing.busy
     assert "the CPU is busy, and no rank is waiting for ranks 0-1" in computing.because
     assert not Watch(ranks=2).named(all_of(inside, [3.1] * 2, cpu_cores_used=1.0)).busy
@@ -675,7 +678,8 @@ def test_the_last_ranks_work_after_the_others_exit_has_no_step_limit(cpu: float)
     """It uploads, or tests the model, and never said that training is over."""
     watch = Watch(ranks=2)
     for age in (3.0, 300.0, 1500.0):
-        assert watch.look([row(0, age, cpu_cores_used=cpu), gone(1)], after=300.0) == []
+        found = watch.look([row(0, age, cpu_cores_used=cpu), gone(1)], after=300.0)
+        assert [event.stall.is_early for event in found] == [True] * (age == 300.0 and not cpu)
     assert watch.named([row(0, 1801.0, cpu_cores_used=0.0), gone(1)]).ranks == [0]
 
 

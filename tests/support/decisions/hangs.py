@@ -35,6 +35,8 @@ def row(rank: int, age: float, *flags: RowFlag, **more: Any) -> RankRow:
         "cpu_cores_used": 0.01,
         "state": "S",
     }
+    if more.get("cpu_cores_used", 0.0) >= 0.1 or F.IO_MOVING in flags:  # its agent sees that as work
+        flags = (*flags, F.ACTIVE)
     return RankRow(rank=rank, progress_age_s=age, flags=reduce(or_, flags, USUAL), **(known | more))
 
 

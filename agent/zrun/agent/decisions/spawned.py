@@ -140,10 +140,16 @@ class SpawnedGroup:
         """Whether standing still is no hang, because the ranks may be waiting for work or for their end."""
         return not self._is_expected_to_progress()
 
-    def _is_expected_to_progress(self) -> bool:
+    @property
+    def is_halted(self) -> bool:
+        """Whether the script has ended or paused a rank, or all have left."""
         active = self.active_members
-        if self.signals.ending_signals or not active or any(map(self.signals.is_paused, active)):
-            return False  # the script has ended or paused a rank, or all have left
+        return bool(self.signals.ending_signals) or not active or any(map(self.signals.is_paused, active))
+
+    def _is_expected_to_progress(self) -> bool:
+        if self.is_halted:
+            return False
+        active = self.active_members
         if len(active) == self.size and all(map(_is_in_collective, active)):
             return True  # the ranks wait only for each other
 

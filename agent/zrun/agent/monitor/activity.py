@@ -1,7 +1,7 @@
-"""Looks for signs of work, other than CPU time, in a rank that makes no progress.
+"""Reads the ranks' output and connections, and looks for signs of life in a process that outlives its script.
 
-A rank that downloads a file or waits for a child process completes no step, but does not hang. So ProcessSample has
-this module compare the rank's files, connections and output from one sample to the next.
+Such a process may be finishing an upload, however slowly. So ProcessSample has this module compare its files,
+connections and output from one sample to the next. While the script runs, work.py decides whether a rank works.
 
 `grown_files` serves the report instead: it tells which of the data files opened for appending were really written to.
 """
@@ -62,8 +62,7 @@ class Activity:
         `family` has the pids of the rank and its descendants, and `still_s` is the length of the stall so far.
         """
         before = self._samples.get(rank)
-        sizes = _sizes_and_mtimes(self.output_files.get(rank, []))
-        after = self._samples[rank] = _Sample(now, file_bytes, self._sockets(family, now), sizes)
+        after = self._samples[rank] = _Sample(now, file_bytes, self.sockets(family, now), self.output_stats(rank))
         if before is None or now - before.at > still_s:
             return False  # this is the first sample of this stall
 
@@ -80,9 +79,12 @@ class Activity:
         return moved_bytes >= LEAST_BYTES_PER_S * (now - before.at)
 
     def printed_bytes(self, rank: int) -> int:
-        return sum(size for size, _ in _sizes_and_mtimes(self.output_files.get(rank, [])))
+        return sum(size for size, _ in self.output_stats(rank))
 
-    def _sockets(self, family: Sequence[int], now: float) -> dict[int, int]:
+    def output_stats(self, rank: int) -> list[tuple[int, int]]:
+        return _sizes_and_mtimes(self.output_files.get(rank, []))
+
+    def sockets(self, family: Sequence[int], now: float) -> dict[int, int]:
         """Return each TCP socket's bytes. Those to torch's store are left out: NCCL polls it during a hang too."""
         # The ranks of one report have the same `now`, and share one reading of the kernel's table.
         if now != self._tcp_read_at:

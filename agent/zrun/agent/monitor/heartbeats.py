@@ -18,6 +18,7 @@ from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.process_sample import STILL_S, WORKING_CPU, ProcessSample
 from zrun.agent.monitor.rank_rows import build_row, row_flags, row_without_heartbeat
 from zrun.agent.monitor.stack_activity import StackActivity, place_of
+from zrun.agent.monitor.stalls import Stalls
 from zrun.agent.monitor.wait_share import WaitShares
 from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host import procfs
@@ -52,8 +53,11 @@ class HeartbeatMonitor:
         self._clock = StallTolerantClock(now)
         self._wait_shares = WaitShares()
         self._log_steps = steps
+        self.script_steps = LogSteps(None)
+        """If these are ranks that the script has started: the steps that the script prints."""
         self.stack_activity = StackActivity()
         self.activity = Activity()
+        self._stalls = Stalls(self.activity)
         self._waiting = Waiting()
         self._waits_checked_at = now
 
@@ -82,16 +86,14 @@ class HeartbeatMonitor:
 
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
         cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.activity, self._rank_pids)
-        if cpu >= WORKING_CPU or busy_io or sample.active or sample.state in "RD":  # running, or waiting for I/O
+        # The states R and D mean that it runs, or waits for I/O.
+        if cpu >= WORKING_CPU or busy_io or sample.lingers_actively or sample.state in "RD":
             sample.worked_at = now
         return replace(heartbeat, worked_at=sample.worked_at)
 
     def working_ranks(self) -> frozenset[int]:
-        """Return the ranks that computed, moved data or printed when the rows were last built."""
-        samples = self._samples.items()
-        return frozenset(
-            rank for rank, sample in samples if sample.cpu >= WORKING_CPU or sample.busy_io or sample.has_moved_data
-        )
+        """Return the ranks that made no progress, but worked, when the rows were last built."""
+        return frozenset(filter(self._stalls.works, self._samples))
 
     def any_stopped(self) -> bool:
         """Return whether a signal or a debugger had stopped a rank at the last sample."""
@@ -123,7 +125,7 @@ class HeartbeatMonitor:
         return positions
 
     def deliberate_waits(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
-        """Return the kind of wait for each rank that is suspected of a hang but waits on purpose."""
+        """Return what each stalled rank waits for. Unless that is a file system, only suspects are examined."""
         # Frequent wake-ups show that a rank polls. A stack dump wakes it too, so wake-ups during one must not count.
         disturbed = self.activity.may_be_dumping(self._waits_checked_at)
         self._waits_checked_at = now
@@ -136,7 +138,11 @@ class HeartbeatMonitor:
             progress_mark = place_of(worker.heartbeat)
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
                 self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound_socket_inodes)
-            if wait_kind := self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed):
+                self._waiting.examine_children(worker, moved_at(worker.heartbeat), self._rank_pids)
+            wait_kind = self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed)
+            if self._stalls.is_blocked(worker.rank, now):
+                waits[worker.rank] = Wait.BLOCKED
+            elif wait_kind:
                 waits[worker.rank] = wait_kind
         return waits
 
@@ -200,9 +206,13 @@ class HeartbeatMonitor:
         heartbeat = worker.heartbeat
         if heartbeat is None:
             return row_without_heartbeat(worker, sample)
+        heartbeat = self.script_steps.apply_to_member(heartbeat)
 
         cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.activity, self._rank_pids)
         flags = row_flags(worker, heartbeat, sample, now, busy_io=busy_io, others_run=others_run)
+        self._stalls.update(worker, sample, moved_at(heartbeat), self._rank_pids)
+        if self._stalls.works(worker.rank):
+            flags |= RowFlag.ACTIVE
         # The rank's stack may show that it is in a save, a compilation or the like.
         if self.stack_activity.is_busy(heartbeat, now, cpu):
             flags |= RowFlag.AT_WORK

@@ -53,6 +53,21 @@ class LogSteps:
             step_s = (now - previous.at) / max(1, step - previous.step)
             self._printed[rank] = _PrintedStep(step, now, step_s, previous.changes + 1)
 
+    @property
+    def has_steps(self) -> bool:
+        return bool(self._printed)
+
+    def apply_to_member(self, heartbeat: HeartbeatState) -> HeartbeatState:
+        """Count the script's printed steps as progress of a rank that it has started, which may rest between tasks."""
+        if not self._printed:
+            return heartbeat
+        printed = max(self._printed.values(), key=lambda printed: printed.at)
+        if not heartbeat.completed_step:
+            return _with_printed_step(heartbeat, printed)
+        return replace(
+            heartbeat, step_s=max(heartbeat.step_s, printed.step_s), progress_at=max(heartbeat.progress_at, printed.at)
+        )
+
     def apply_to(self, heartbeats: Mapping[int, HeartbeatState]) -> dict[int, HeartbeatState]:
         """Return the heartbeats, with printed steps filled in where they have no step count."""
         if not self._printed:

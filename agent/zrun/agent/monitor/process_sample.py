@@ -53,10 +53,8 @@ class ProcessSample:
     """The cores used in the last window: 2.0 if `cpu_s` has grown by 1 s in 0.5 s."""
     busy_io: bool = False
     """Whether its I/O in the last window exceeded BUSY_IO, during a stall."""
-    has_moved_data: bool = False
-    """Whether it has printed or moved any notable data during a stall, even slowly (activity.py)."""
-    active: bool = False
-    """Whether it `has_moved_data`, or has started a child during the stall."""
+    lingers_actively: bool = False
+    """Whether, after its script's end, it has printed, moved any notable data or started a child (activity.py)."""
 
     def measure(
         self, worker: WorkerRecord, now: float, still_s: float, activity: Activity, rank_pids: set[int]
@@ -76,11 +74,12 @@ class ProcessSample:
             self.io = sum(_io_bytes(pid) for pid in family)
             self.cpu_s = sum(cpu_s(pid) for pid in family)
 
-            is_stalled = still_s >= STILL_S
-            self.has_moved_data = is_stalled and activity.poll_data_moved(worker.rank, family, self.io, still_s, now)
-            # While the rank waits for a DataLoader, a new child may just be that loader's worker, which may be hung.
-            new_child_counts = is_stalled and Flag.IN_LOADER not in worker.flags
-            self.active = self.has_moved_data or (new_child_counts and has_new_child(descendants, now - still_s))
+            # After the script's end, the work of a tracker's threads is what the process stays for, so any sign counts.
+            if worker.flags & (Flag.FINISHED | Flag.ERROR_REPORT):
+                self.lingers_actively = still_s >= STILL_S and (
+                    activity.poll_data_moved(worker.rank, family, self.io, still_s, now)
+                    or has_new_child(descendants, now - still_s)
+                )
 
         if self.cpu_s >= self.window_start_cpu_s:  # otherwise a process left the tree with its CPU time
             self.cpu = (self.cpu_s - self.window_start_cpu_s) / elapsed_s

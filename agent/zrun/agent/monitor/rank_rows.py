@@ -87,8 +87,6 @@ def row_flags(
     is_observable = not stopped and RowFlag.ALIVE in flags and RowFlag.UNSEEN not in flags
     if is_observable and heartbeat.watcher_ran_at and now - heartbeat.watcher_ran_at >= BLOCKED_S:
         flags |= RowFlag.GIL_HELD
-    if sample.active:
-        flags |= RowFlag.ACTIVE
     # This tells a single stopped rank apart from a job that was suspended as a whole.
     if stopped and sample.stopped_s >= STOPPED_S and others_run:
         flags |= RowFlag.NODE_OTHERS_RUN

@@ -1,4 +1,4 @@
-"""Recognizes ranks that only appear hung: their stack is inside a save, a compilation or an evaluation.
+"""Recognizes a stack inside a save, a compilation or an evaluation, during which a set `watchdog.patience` pauses.
 
 Only suspected ranks are sampled, first when they become suspects and then every few seconds while they stall.
 A stack is judged by the paths of the source files in it.

@@ -1,4 +1,4 @@
-"""Recognizes stalled ranks that wait on purpose: for a connection, for input, or by polling.
+"""Recognizes what stalled ranks wait for: a connection, input, a child process, a locked loader worker, or they poll.
 
 Only ranks whose stack was sampled are examined, which are the suspects of a hang. Where /proc hides something, the
 rank simply does not count as waiting.
@@ -12,9 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.monitor.activity import has_new_child
+from zrun.agent.monitor.blocked_threads import is_loader_worker, is_locked
 from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.host import procfs
 from zrun.core.host.procfs import read_or_empty, socket_table, sockets_of
+from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.report import Wait
 
 WAKE_UPS: Final = 3
@@ -29,6 +33,7 @@ _UNIX_LISTENS: Final = "00010000"
 _READ_STDIN: Final = {"x86_64": "0 0x0 ", "aarch64": "63 0x0 ", "ppc64le": "3 0x0 "}.get(platform.machine(), "?")
 """The start of /proc/PID/syscall during read(0, ...)."""
 _ASKS_FOR_INPUT: Final = re.compile(r"(?<![\w.])input\(|\bsys\.stdin\b|\bgetpass\(")
+_JOINS_GROUP: Final = re.compile(r"\b(?:init_process_group|_new_process_group_helper)\b")
 _LONGEST_SOURCE: Final = 1 << 20
 
 # Columns of /proc/net/tcp and /proc/net/unix
@@ -49,6 +54,8 @@ class _Stall:
     stack: str = ""
     reason: Wait | None = None
     """The reason that the latest stack has shown, if any."""
+    children: set[int] = field(default_factory=set)
+    """The pids of the rank and its descendants at the latest look. Empty before the first."""
     sleep_counts: dict[int, int] = field(default_factory=dict)
     """How often each process has gone to sleep so far, by pid."""
     woke_at: list[float] = field(default_factory=list)
@@ -76,12 +83,27 @@ class Waiting:
         line_text = "".join(source.split("\n")[line - 1 : line])  # empty if the source or the line is unknown
         # gRPC binds its socket in native code, so `listens` might take that socket for torch's.
         runs_grpc_server = "grpc/_server.py" in stack
-        if runs_grpc_server or listens([pid, *procfs.descendants(pid)], bound):
+        if _JOINS_GROUP.search(stack):
+            stall.reason = Wait.JOINS
+        elif runs_grpc_server or listens([pid, *procfs.descendants(pid)], bound):
             stall.reason = Wait.LISTENS
         elif reads_stdin(pid) or _ASKS_FOR_INPUT.search(line_text):
             stall.reason = Wait.READS_STDIN
         else:
             stall.reason = Wait.POLLS if sleeps_in_polling_loop(source, line) else None
+
+    def examine_children(self, worker: WorkerRecord, stalled_at: float, rank_pids: Collection[int]) -> None:
+        """Look for a reason among the rank's child processes, after `examine`."""
+        stall = self._stalls[worker.rank]
+        children = procfs.descendants(worker.pid, rank_pids)
+        # The flag misses a read by a prefetching thread, so also look for the method in which a DataLoader waits.
+        if Flag.IN_LOADER in worker.flags or "_try_get_data" in stall.stack:
+            if any(is_loader_worker(child) and is_locked(child) for child in children):
+                stall.reason = Wait.LOCKED
+        # A tracker may run nvidia-smi now and then, so a child counts only if the previous look has seen it too.
+        elif has_new_child([child for child in children if child in (stall.children or children)], stalled_at):
+            stall.reason = stall.reason or Wait.CHILD
+        stall.children = {worker.pid, *children}
 
     def reason(self, rank: int, pid: int, progress: object, now: float, *, disturbed: bool) -> Wait | None:
         """Count the rank's wake-ups since the previous call, and return what it waits for, or None.

@@ -34,12 +34,22 @@ export function JobPage() {
       <div class="what"><${State} state=${status.state} large /><h1>${history.name || history.job}</h1><code class="id">${history.job}</code></div>
       <${Actions} />
       <p class="reason" role="status">${reason}</p>
+      <${Stall} stall=${status.stall} />
       <${Progress} status=${status} />
     </div>
     <${Warnings} history=${history} status=${status} />
     <nav class="tabs" aria-label="Job sections">${TABS.map(([name, title]) => html`
       <a href=${address(job, name)} aria-current=${part === name || (part === "incidents" && !name) ? "page" : null}>${title}</a>`)}</nav>
     <${View} />`;
+}
+
+/** When zrun will act on a stall. If that has an incident, the incident describes it. */
+function Stall({ stall }) {
+  if (!stall) return null;
+  const deadline = stall.ends_at
+    ? `Unless it goes on, zrun ends the attempt at ${new Date(stall.ends_at).toLocaleString()}.`
+    : `zrun will not end it: ${stall.why_not_ended}.`;
+  return html`<p class="stall">Stall: ${stall.incident ? stall.activity : plain(stall.text)}. ${deadline}${stall.hint && ` Next, ${stall.hint}.`}</p>`;
 }
 
 function Progress({ status }) {

@@ -71,7 +71,7 @@ function Table() {
 }
 
 function activity(one) {
-  if (one.stalled) return one.collective ? "waiting" : "no progress";
+  if (one.stalled) return one.collective || one.waits_for?.length ? "waiting" : "no progress";
   return one.watched === false ? "not watched" : one.phase.replace("_", " ");
 }
 
@@ -79,6 +79,6 @@ function Row({ one, job }) {
   const alive = one.state === "alive" || one.state === "stopped";
   const doing = one.hung ? "hung" : one.state === "alive" ? activity(one) : one.state === "absent" ? "ended" : one.state;
   return html`<tr class=${one.hung ? "hung" : one.state}><th scope="row"><a href=${`${address(job, "log")}?rank=${one.rank}`} aria-label=${`log of rank ${one.rank}`}>${one.rank}</a></th>
-    <td>${one.node}</td><td>${doing}</td><td class="num">${one.step ? number(one.step) : "–"}</td><td class="wide">${one.collective ?? (one.in_loader ? "data loader" : "–")}</td>
+    <td>${one.node}</td><td>${doing}</td><td class="num">${one.step ? number(one.step) : "–"}</td><td class="wide">${one.collective ?? (one.waits_for?.length ? `GPU, for rank ${one.waits_for.join(", ")}` : one.in_loader ? "data loader" : "–")}</td>
     <td class="num">${alive ? share(one.wait_share, 0) : "–"}</td><td class="num wide">${alive ? one.cpu.toFixed(1) : "–"}</td><td class="num">${alive ? `${span(one.age_s)} ago` : "–"}</td></tr>`;
 }

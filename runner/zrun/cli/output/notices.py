@@ -26,7 +26,9 @@ def collect_notices(status: StatusView) -> Iterator[str]:
             yield f"checkpoint skipped: {skipped['path']}: {skipped['reason']}"
 
     yield from (f"warning: {text}" for text in status["warnings"])
-    yield from ("\n".join(finding_lines(finding)) for finding in status["findings"] if finding["current"])
+    # The line about the job's stall says all that this finding does, and when zrun will act.
+    findings = [finding for finding in status["findings"] if finding["code"] != "start-stalled"]
+    yield from ("\n".join(finding_lines(finding)) for finding in findings if finding["current"])
     for name in status["secrets_missing"]:
         yield f"warning: the coordinator restarted and no longer has the secret {name}; supply it with `zrun resume`"
     yield from (f"left behind: {text}" for text in status["left_behind"])

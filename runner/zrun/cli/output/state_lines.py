@@ -11,10 +11,11 @@ from typing import Any, Final, NamedTuple
 
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
+from zrun.cli.output.stall_lines import StallLines
 from zrun.core.states import FINAL, FaultClass, JobState
 from zrun.decisions.views.account import is_notable, without_cause
 from zrun.decisions.views.decoding import StatusView, last_incident
-from zrun.decisions.views.schema import IncidentSummary
+from zrun.decisions.views.schema import IncidentSummary, StallStatus
 
 QUIET_S: Final = 2.0
 """PENDING is not shown for this long after the start, while the local agent joins."""
@@ -56,6 +57,7 @@ class StateLines:
         self._last_resumed_attempt: int = 0
         """The newest attempt whose resume has been shown, or came before this viewer."""
         self._shown_causes: set[tuple[Any, ...]] = set()
+        self._stall_lines = StallLines()
 
     def note_start(self, now: float) -> None:
         """Note that this command has just started the job."""
@@ -85,10 +87,13 @@ class StateLines:
         if state == JobState.PENDING and now < self._quiet_until:
             return
 
-        if state in _ORDINARY_STATES and reason.startswith("suspected: "):
-            self._show_suspicion(status, incident, reason)
-        elif state not in FINAL and not self._is_unannounced_start(status):
+        is_suspected = state in _ORDINARY_STATES and reason.startswith("suspected: ")
+        if state not in FINAL and not is_suspected and not self._is_unannounced_start(status):
             self._show_state(status, incident, now)
+        if (stall := status.get("stall")) is not None:
+            self._show_stall(status, stall)
+        elif is_suspected:  # a slow rank, or a proof on which zrun may not act
+            self._show_suspicion(status, incident, reason)
 
     def _is_unannounced_start(self, status: StatusView) -> bool:
         """Whether this is an ordinary first start, which gets no lines if the ranks write straight to the terminal."""
@@ -182,6 +187,13 @@ class StateLines:
         is_new = self._shown_causes.isdisjoint(keys)
         self._shown_causes |= keys
         return is_new
+
+    def _show_stall(self, status: StatusView, stall: StallStatus) -> None:
+        if line := self._stall_lines.line_for(stall, status["now_s"]):
+            is_suspected = stall["incident"] is not None
+            if is_suspected:
+                self._last_handled_stage = (status["state"], status["reason"])
+            self._display.message(line, "yellow" if is_suspected else None)
 
     def _show_suspicion(self, status: StatusView, incident: IncidentSummary, reason: str) -> None:
         """Announce a possible hang once it has lasted, and again only if its suspects or their source line change."""

@@ -16,6 +16,7 @@ from rich.text import Text
 
 from zrun.cli.output import console
 from zrun.cli.output.progress import format_speed
+from zrun.cli.output.stall_lines import summarize_stall
 from zrun.coordinator.api.responses import DashboardState, LiveUpdate
 from zrun.decisions.views.account import (
     describe_overdue,
@@ -80,6 +81,8 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
         (now["job"], "dim"),
     )
     lines: list[RenderableType] = [title, Text(console.one_line(now["reason"], width), style="default")]
+    if (stall := now.get("stall")) is not None:
+        lines.append(Text(console.one_line(summarize_stall(stall), width), style="yellow"))
 
     lines += [Text(console.one_line(describe_skipped(batch), width)) for batch in history["quarantined"][-3:]]
     lines += [Text(console.one_line(loss["text"], width), style="red") for loss in history["bad_losses"][-1:]]

@@ -63,6 +63,7 @@ class DashboardFeed:
             "point": job.chart_series.newest(),
             "every_s": job.chart_series.every_s,
             "steps_per_s": job.views.steps_per_s,
+            "stall": job.views.stall(),
             "secrets_missing": job.missing_secrets,
         }
 

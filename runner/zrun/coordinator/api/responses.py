@@ -16,6 +16,7 @@ from zrun.decisions.views.schema import (
     LiveStatus,
     LossStatus,
     PlacedRank,
+    StallStatus,
 )
 
 
@@ -177,6 +178,7 @@ class LiveUpdate(LiveStatus):
     point: dict[str, float | None]
     every_s: float
     steps_per_s: float | None
+    stall: NotRequired[StallStatus | None]
     secrets_missing: list[str]
 
 

@@ -114,6 +114,9 @@ class WatchdogState:
     detector_started_at: float = 0.0
     straggler_detector: StragglerDetector = field(default_factory=StragglerDetector)
 
+    stall_lines: dict[int, str] = field(default_factory=dict)
+    """The source line of each rank that has made no progress for long."""
+
     quick_checked_at: float = -math.inf
     """When the quick check for hangs last ran. An attempt with many ranks may skip the full check if that passes."""
     fully_checked_at: float = -math.inf

@@ -6,6 +6,7 @@ This module gathers their inputs, and adds what the job's state lacks, such as t
 A node's report has one *row* for each rank, which is its heartbeat packed into bytes.
 """
 
+import time
 from typing import Any, TypeVar, cast
 
 from zrun.coordinator.jobs.clock import MachineClock
@@ -27,7 +28,9 @@ from zrun.decisions.views.schema import (
     JobStatus,
     JobSummary,
     JobVerdict,
+    StallStatus,
 )
+from zrun.decisions.views.stall import stall_view
 from zrun.decisions.views.standstill import StandstillWatch
 from zrun.decisions.views.status import current_speed, incident_view, job_summary, job_view, overdue_view, verdict_view
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
@@ -99,6 +102,7 @@ class JobViews:
             standstill=self.standstill_watch.latest,
             saves=self.chart_series.save_time.seconds,
         )
+        view["stall"] = self.stall()
         if not self._job.has_ended:
             view["steps_per_s"] = self.steps_per_s
             view["stragglers"] = [straggler.to_dict() for straggler in self._watch.straggler_detector.current]
@@ -168,6 +172,12 @@ class JobViews:
             incident_record = self._job.incidents[incident["id"] - 1]
             incident["at"] = self.wall_timestamps.get(incident_record.opened_at, incident["at"])
         return view
+
+    def stall(self) -> StallStatus | None:
+        detector = self._watch.hang_detector
+        if detector is None:
+            return None
+        return stall_view(self._job, detector.pause, self._watch.stall_lines, self._clock.now(), time.time())
 
     def _limits(self) -> list[Limit]:
         return self._watch.limits(self._job.spec.watchdog if self._job.spec else Watchdog())

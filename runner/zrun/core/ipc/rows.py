@@ -49,7 +49,7 @@ class RowFlag(IntFlag):
     DEVICE_STALLED = 16384
     """Its accelerator has queued work and does not advance."""
     ACTIVE = 32768
-    """It makes no progress, but uses files or the network, prints, or has started a child process."""
+    """It makes no progress, but works, as agent/monitor/work.py defines it."""
 
 
 # Plain integers, which `count_completed` tests much faster than enum members.

@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from zrun.core.diagnosis.failure import Failure
-from zrun.decisions.advice.terms import Evidence, Sign
+from zrun.decisions.advice.terms import Cause, Evidence, Sign
 from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.state import Incident
 from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, root_cause_weight, text_of
@@ -35,6 +35,10 @@ def add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) ->
     raising only if the hang repeats and has no proof, such as a deadlock.
     """
     stall = incident.suspected
+    if stall is not None and stall.stall is not None and stall.stall.in_first_collective:
+        evidence.cause = Cause.NETWORK_ADAPTER  # the ranks have never connected, so no timeout would be long enough
+        return
+
     waiter = find_timeout(incident)
     hang_repeats = Sign.REPEATS in evidence.signs
     if waiter is not None:

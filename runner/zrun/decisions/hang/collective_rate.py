@@ -8,7 +8,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from zrun.core.ipc.rows import RankRow, RowFlag
+from zrun.core.ipc.rows import RankRow
 from zrun.decisions.hang.timeouts import FACTOR, PHASE_FLOOR_S, WARM_FLOOR_S, Limit, format_seconds
 
 IDLE_CPU: Final = 0.05
@@ -25,22 +25,16 @@ _REPORT_INTERVAL_S: Final = 0.9
 class CollectiveRate:
     """Learns how long one rank may go without a new collective.
 
-    A *beat* is a report that shows new collectives. The longest time between two beats stands in for the step time. The
-    time at which the rank last showed work is kept too, because only idle time counts against the limit.
+    A *beat* is a report that shows new collectives. The longest time between two beats stands in for the step time.
     """
 
     _collectives: int = 0
     _beats: int = 0
     _beat_at: float = -math.inf
     _longest_gap_s: float = 0.0
-    _worked_at: float = -math.inf
 
     def record(self, row: RankRow, now: float) -> None:
         """Record the latest heartbeat of a rank that has reported no step."""
-        # The process state "D" is the kernel's uninterruptible sleep, usually a wait for storage.
-        if row.cpu_cores_used >= IDLE_CPU or row.state == "D" or row.flags & (RowFlag.IO_MOVING | RowFlag.AT_WORK):
-            self._worked_at = now
-
         # Reports that follow each other within a second make only one beat, so that a short burst is no loop.
         if row.collectives_entered > self._collectives and now - self._beat_at >= _REPORT_INTERVAL_S:
             if self._beats:
@@ -48,9 +42,6 @@ class CollectiveRate:
             self._collectives = row.collectives_entered
             self._beats += 1
             self._beat_at = now
-
-    def idle_s(self, now: float) -> float:
-        return now - self._worked_at
 
     def limit(self) -> Limit | None:
         """Return how long this rank may idle while others wait, or None after too few collectives."""

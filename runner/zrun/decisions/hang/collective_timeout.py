@@ -22,7 +22,7 @@ def collective_limit(watchdog: Watchdog, groups_s: float = 0.0) -> Limit:
     `groups_s` is the longest timeout that the script's process groups would have under torchrun, or 0 if unknown.
     """
     if watchdog.collective_s is not None:
-        return Limit("collective", watchdog.collective_s, "watchdog.collective")
+        return Limit("collective", watchdog.collective_s, "watchdog.collective", is_set=True)
     if groups_s > 0:
         return Limit("collective", groups_s, "auto: the timeout of the script's process groups")
     return Limit("collective", DEFAULT_S, "auto: until the script creates a process group")

@@ -42,12 +42,12 @@ def diagnose_stall(live_ranks: Sequence[ObservedRank]) -> Diagnosis:
         diagnosis = Diagnosis.with_others_waiting(live_ranks, cause.kind, culprits, cause.because)
         return replace(diagnosis, certain=cause.certain, one_rank_per_side=cause.one_rank_per_side)
 
-    # Ranks that take steps without any collective wait for nobody, so blame those that are past their timeout.
+    # Ranks that take steps without any collective wait for nobody, so blame those that have stalled.
     are_independent = recorded and all(
         observed.row.step and not observed.row.collectives_entered for observed in live_ranks
     )
     if are_independent:
-        culprits = [observed for observed in live_ranks if observed.is_past_timeout] or list(live_ranks)
+        culprits = [observed for observed in live_ranks if observed.is_stalled] or list(live_ranks)
         return Diagnosis(_classify_uniform_stall(live_ranks, inside=False), culprits, [])
 
     return _diagnose_by_counts(live_ranks, recorded=recorded)

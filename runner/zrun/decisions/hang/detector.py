@@ -23,6 +23,7 @@ from zrun.decisions.hang.device_stall import resolve_waits
 from zrun.decisions.hang.diagnosis import ObservedRank
 from zrun.decisions.hang.observer import RankObserver
 from zrun.decisions.hang.proofs import STALE_S, STOPPED_S, check_communicator, check_early_exit, check_stopped
+from zrun.decisions.hang.stall import NAMED_AFTER_S, USUAL_FACTOR
 from zrun.decisions.hang.stall_checks import check_stalled, check_timeout
 from zrun.decisions.hang.suspicion import CheckContext, Suspicion
 from zrun.decisions.hang.timeouts import WARM_UP, LearnedTimings, Limits
@@ -47,6 +48,9 @@ class HangDetector:
         either ---- all stopped ----> suspended       Suspended, after any suspicion is withdrawn
         suspended -- a rank runs ---> calm            Suspended(stopped=False), and every rank's timer starts over
 
+    A stall is found at its phase's limit or after NAMED_AFTER_S, whichever comes first. Before that limit, it is no
+    suspicion if the ranks work, or if the job has completed such a pause before. It is then only the `pause`.
+
     At most one suspicion is active. Progress withdraws it; a check that no longer finds it does not.
 
     Nothing here is journaled: a restarted coordinator creates a new detector, and clears its predecessor's suspicion
@@ -63,6 +67,8 @@ class HangDetector:
         """How each stalled rank waits on purpose, if it does. Set by the caller."""
         self.meeting_positions: Mapping[int, MeetingPosition] = {}
         """Each stalled rank's position in zrun's own exchanges. Set by the caller."""
+        self.group_timeouts: Mapping[int, tuple[float, float]] = {}
+        """Each process group's timeout, with zrun and without. Set by the caller."""
         self.uses_session = False
         """Whether the script uses Session. Set by the caller."""
         self.is_idle = False
@@ -73,6 +79,9 @@ class HangDetector:
         self._observer = RankObserver(watchdog, self.limits)
         self._suspicion: Suspicion | None = None
         self._reported_at = 0.0
+        self._pause: Suspicion | None = None
+        """The latest look at the current stall, whether or not that is a suspicion."""
+        self._pause_phase = (Phase.BOOT, "")
         self._suspended = False
         self._suspension_ended_at = -math.inf
         self._first_step = self._learned_step = 0
@@ -120,7 +129,9 @@ class HangDetector:
 
         if self._watchdog.enabled:
             suspicion = self._run_checks(rows, live_ranks, nodes, errors or {}, now=now)
-            events += self._report(suspicion, {observed.rank: observed for observed in live_ranks}, now)
+            by_rank = {observed.rank: observed for observed in live_ranks}
+            self._follow_pause(suspicion, by_rank)
+            events += self._report(suspicion, by_rank, now)
         return events
 
     def _observe_live_ranks(
@@ -150,6 +161,7 @@ class HangDetector:
                 own_phase=phase_names.get(row.rank, ""),
                 standings=positions.get(row.rank, ()),
                 stages=self.pipeline_stages.get(row.rank, ()),
+                wait=self.deliberate_waits.get(row.rank),
             )
             for row in unfinished_rows
         ]
@@ -174,6 +186,7 @@ class HangDetector:
             deliberate_waits=self.deliberate_waits,
             meeting_positions=self.meeting_positions,
             uses_session=self.uses_session,
+            group_timeouts=self.group_timeouts,
         )
 
         # Just after a suspension, some reports still show their ranks as stopped.
@@ -189,7 +202,17 @@ class HangDetector:
             return None  # the others may be waiting legitimately for this unmonitored rank
         if len(live_ranks) < len(rows) and any(observed.awaits_peers for observed in live_ranks):
             return None  # after a rank has exited, the others' wait is left to `check_early_exit`
-        return check_timeout(context, live_ranks) or check_stalled(context, live_ranks, now)
+        return check_timeout(context, live_ranks, now) or check_stalled(context, live_ranks, now)
+
+    def _follow_pause(self, suspicion: Suspicion | None, live_ranks: Mapping[int, ObservedRank]) -> None:
+        """Keep the latest look at a stall, and learn the stall's length once it is over."""
+        if self._pause is not None and self._pause.has_progressed(live_ranks):
+            self.limits.record_completed_pause(*self._pause_phase, min(self._pause.no_progress_s.values()))
+            self._pause = None
+        if suspicion is not None and suspicion.event.stall is not None and not suspicion.event.timed_out:
+            first = live_ranks[suspicion.event.ranks[0]]
+            self._pause = suspicion
+            self._pause_phase = (first.row.phase, first.custom_phase_name)
 
     def _report(
         self, suspicion: Suspicion | None, live_ranks: Mapping[int, ObservedRank], now: float
@@ -198,7 +221,11 @@ class HangDetector:
         events: list[Suspected | Suspended] = []
         if self._suspicion is not None and self._suspicion.has_progressed(live_ranks):
             events.append(self._withdraw(now))
-        if suspicion is not None and (self._suspicion is None or suspicion.replaces(self._suspicion)):
+        if suspicion is None:
+            return events
+        earlier = self._suspicion
+        is_news = not _is_excused(suspicion.event, now) if earlier is None else suspicion.replaces(earlier)
+        if is_news:
             self._suspicion = suspicion
             self._reported_at = now
             events.append(suspicion.event)
@@ -211,8 +238,10 @@ class HangDetector:
         self._suspicion = None
 
         pause = event.blind_s + (now - self._reported_at)  # `blind_s` is the part before the report
-        # The excluded kinds say nothing about how long the script pauses by itself.
-        if event.kind not in {"stopped", "node-frozen", "early-exit", "slow"}:
+        # The excluded kinds say nothing about how long the script pauses by itself. A pause within its limit is no
+        # reason to raise one.
+        is_early = event.stall is not None and event.stall.is_early
+        if event.kind not in {"stopped", "node-frozen", "early-exit", "slow"} and not is_early:
             self.limits.record_pause(pause)
 
         return Suspected(
@@ -239,6 +268,7 @@ class HangDetector:
 
     def _restart_timers(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
         self._observer.restart_timers(rows, now)
+        self._pause = None
         return [self._withdraw(now)] if self._suspicion is not None else []
 
     def _track_suspension(self, live_ranks: Sequence[ObservedRank], now: float) -> list[Suspected | Suspended]:
@@ -250,6 +280,7 @@ class HangDetector:
         )
         if all_stopped and not self._suspended:
             self._suspended = True
+            self._pause = None
             if self._suspicion is not None:
                 events.append(self._withdraw(now))
             events.append(Suspended(self._attempt, stopped=True))
@@ -269,11 +300,11 @@ class HangDetector:
         Call this only when all ranks are in a step. `quiet_s` is their longest reported time without progress.
         """
         self._first_step = self._first_step or self._observer.first_step
-        if self._suspicion is not None or self._suspended:
+        if self._suspicion is not None or self._pause is not None or self._suspended:
             return False  # only a full check can find that this has ended
         if not self._first_step or self.is_warming_up(step):
             return False  # the usual duration of this attempt's steps is not known yet
-        if quiet_s >= self.limits.of(Phase.STEP).seconds / 2:
+        if quiet_s >= min(self.limits.of(Phase.STEP).seconds, NAMED_AFTER_S) / 2:
             return False  # a rank is halfway to its timeout, so a hang may have begun
 
         # `step_s` is the duration of the step before `step`. Learn it once, unless that step had a debugger prompt.
@@ -295,3 +326,16 @@ class HangDetector:
     def active_suspicion(self) -> Suspected | None:
         """The latest suspicion that has not been withdrawn."""
         return self._suspicion.event if self._suspicion else None
+
+    @property
+    def pause(self) -> Suspected | None:
+        """The latest look at the current stall. Unless that is a suspicion too, it is shown but not journaled."""
+        return self._pause.event if self._pause else None
+
+
+def _is_excused(event: Suspected, now: float) -> bool:
+    """Whether the stall is within its phase's limit, and the ranks work or have completed such a pause before."""
+    stall = event.stall
+    if stall is None or not stall.is_early or event.provable:
+        return False
+    return stall.activity.is_work or now - stall.began_at < USUAL_FACTOR * stall.usual_s

@@ -10,6 +10,7 @@ from typing import Final
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.hang.collective_names import name_collective
+from zrun.decisions.hang.stall import NAMED_AFTER_S
 from zrun.decisions.hang.timeouts import Limit
 
 _INDIVIDUAL_EVIDENCE: Final = {"not-arrived", "behind", "slow", "stopped", "node-frozen", "early-exit"}
@@ -35,6 +36,8 @@ class ObservedRank:
     group_positions: Sequence[GroupPosition] = ()
     """Its position in each process group, most recent last; empty until its agent reports them."""
     pipeline_stages: Sequence[int] = ()
+    named_after_s: float = NAMED_AFTER_S
+    """When its stall is examined even if its `limit` is longer."""
 
     @property
     def rank(self) -> int:
@@ -85,6 +88,16 @@ class ObservedRank:
     def is_past_timeout(self) -> bool:
         """Whether it has made no progress for the whole limit of its phase."""
         return self.no_progress_s >= self.limit.seconds
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether it has made no progress for long enough to be named, which may be before its phase's limit."""
+        return self.is_past_timeout or self.no_progress_s >= self.named_after_s
+
+    @property
+    def works(self) -> bool:
+        """Whether its agent sees it work. A host that waits for its stalled device may merely spin."""
+        return RowFlag.ACTIVE in self.row.flags and not self.device_stalled
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,11 +17,8 @@ from zrun.decisions.hang.collective_rate import CollectiveRate
 from zrun.decisions.hang.diagnosis import ObservedRank
 from zrun.decisions.hang.timeouts import WARM_UP, Limits
 from zrun.spec.job import Watchdog
+from zrun.wire.report import Wait
 
-_WORKING_CPU: Final = 0.1
-"""Cores; the threads of an idle rank use less."""
-_CPU_WINDOW_S: Final = 1.5
-"""Until a stall is this old, the reported CPU share may stem from before it."""
 _POST_TRAINING_PHASE: Final = "post-training work"
 _OUTSIDE_STEPS: Final = {Phase.EVAL, Phase.SAVE, Phase.OWN}
 """`Phase.OWN` is a custom phase, which the script has named itself."""
@@ -43,11 +40,24 @@ class RankHistory:
     finished_at: float = math.inf
     files_moved_at: float = -math.inf
     """When it last read or wrote files."""
-    active_at: float = -math.inf
-    """When it last showed any sign of work, such as CPU use or output."""
+    worked_from: float = -math.inf
+    worked_at: float = -math.inf
+    """The first and the last time in its latest stall at which it worked, or was blocked in a file system."""
+    busy_at: float = -math.inf
+    """When it was last a culprit of a stall that counted as work. That also covers work beside a collective."""
+    waited_at: float = -math.inf
+    """When it last seemed to wait on purpose."""
     custom_phase_name: str = ""
     rate: CollectiveRate = field(default_factory=CollectiveRate)
     """How often the rank enters collectives, which gives a limit for a loop that shows no steps."""
+
+    def note_activity(self, row: RankRow, wait: Wait | None, now: float) -> None:
+        # While the device is stalled, nothing counts as work, because a host that waits for its GPU may spin.
+        is_at_work = RowFlag.ACTIVE in row.flags or row.state == "D" or wait is Wait.BLOCKED
+        if is_at_work and RowFlag.DEVICE_STALLED not in row.flags:
+            if self.worked_at < now - self.no_progress_s:
+                self.worked_from = now
+            self.worked_at = now
 
 
 class RankObserver:
@@ -131,10 +141,12 @@ class RankObserver:
         own_phase: str,
         standings: Sequence[GroupPosition],
         stages: Sequence[int],
+        wait: Wait | None,
     ) -> ObservedRank:
         """Return the rank with its time without progress and its limit. Note that time and any work in its history.
 
-        Entering or leaving a collective counts as progress. The keyword arguments are fields of the result.
+        Entering or leaving a collective counts as progress. `wait` is what its agent sees it wait for. The other
+        keyword arguments are fields of the result.
         """
         history = self.histories[row.rank]
         progress_age_s = row.progress_age_s
@@ -142,10 +154,7 @@ class RankObserver:
             progress_age_s = min(progress_age_s, row.coll_age_s)
         history.no_progress_s = min(progress_age_s, now - history.timer_restarted_at)
 
-        computes = row.cpu_cores_used >= _WORKING_CPU and progress_age_s >= _CPU_WINDOW_S
-        # While the device is stalled, nothing counts as work, because a host that waits for its GPU may spin.
-        if RowFlag.DEVICE_STALLED not in row.flags and (computes or row.state == "D" or RowFlag.ACTIVE in row.flags):
-            history.active_at = now
+        history.note_activity(row, wait, now)
 
         is_warming_up = row.step < history.first_step + WARM_UP
         limit = self._limits.of(row.phase, is_warming_up, own_phase)
@@ -181,8 +190,10 @@ class RankObserver:
             return observed  # a new limit must not excuse it
         if self._setup_is_explicit or not is_in_setup:
             return observed  # only the default limit of the setup is replaced
-        history.no_progress_s = min(history.no_progress_s, history.rate.idle_s(now))
-        return replace(observed, no_progress_s=history.no_progress_s, limit=limit)
+        # A rank that works may really be in its set-up, so only its idle time counts against the new limit.
+        working_s = max(0.0, observed.no_progress_s - (now - history.worked_at))
+        extended = replace(limit, seconds=min(limit.seconds + working_s, observed.limit.seconds))
+        return replace(observed, limit=extended, named_after_s=min(limit.seconds, observed.named_after_s))
 
     def _with_post_training_limit(self, observed: ObservedRank, *, others_ended: bool) -> ObservedRank:
         """Extend the timeout for post-training work, such as a final test or an upload.

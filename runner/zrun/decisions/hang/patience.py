@@ -1,8 +1,7 @@
-"""Decides how long a suspect that is not provably hung may stand still before the attempt is ended.
+"""The basic waits for a suspect that is not provably hung, from which deadline.py derives the attempt's end.
 
-Ending a mere pause loses work, and waiting for a real hang loses time. An idle suspect therefore gets about as long as
-a restart would cost (`idle_patience_s`). One that shows work, or has stalled at that place before, gets the collective
-timeout (`full_patience_s`). job/incidents/suspicions.py chooses between the two, and sets the timer.
+An idle suspect gets about as long as a restart would cost (`restart_patience_s`), and one that works gets the
+collective timeout (`full_patience_s`). A graceful stop uses `patience_s` and `idle_patience_s`.
 
 The branches for a policy before V2 exist only to replay the journals of zrun 0.1.0.
 """
@@ -60,17 +59,22 @@ def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
 
     factor = _GIL_FACTOR if event.kind == "gil-held" else 1.0
     if job.policy < Policy.V2:
-        return factor * max(patience_s(job), _V1_REPEATED_S if _ended_here_before(job, event) else 0.0)
+        return factor * max(patience_s(job), _V1_REPEATED_S if ended_here_before(job, event) else 0.0)
 
-    # By default this is 30 s, or 60 s with the GIL held. In the script's own code, it is 10 minutes either way.
-    least = max(factor * patience_s(job), patience_s(job, own_code=event.own_code))
-    wanted = max(least, _restart_cost_s(job, event, now))
+    learned_s = min(factor * patience_s(job), full_patience_s(job, event))
+    return max(learned_s, restart_patience_s(job, event, now - event.blind_s))
+
+
+def restart_patience_s(job: Job, event: Suspected, stalled_at: float) -> float:
+    """Return what a restart would lose, within the bounds for an idle suspect. Earlier pauses do not count here."""
+    factor = _GIL_FACTOR if event.kind == "gil-held" else 1.0
+    least = NCCL_TIMEOUT_S if event.own_code else factor * PATIENCE_S
     # An idle suspect never gets more time than one that works.
-    return min(wanted, full_patience_s(job, event))
+    return min(max(least, _restart_cost_s(job, event, stalled_at)), full_patience_s(job, event))
 
 
 def full_patience_s(job: Job, event: Suspected) -> float:
-    """Return the patience for a suspect that works or has stalled here before.
+    """Return the patience for a suspect that works, or waits on purpose.
 
     This is `watchdog.collective` if set, or else the script's collective timeout, but at least 10 minutes. A shorter
     timeout in the script matters only if other ranks wait for the suspect, and the hang detector reports that itself.
@@ -83,24 +87,7 @@ def full_patience_s(job: Job, event: Suspected) -> float:
     return max(timeout, _explicit_s(job) or 0.0)
 
 
-def stalled_here_before(job: Job, event: Suspected) -> bool:
-    """Return whether an unproved stall has occurred at this place before, and so is probably part of the script.
-
-    Source lines are compared where they are known, and steps otherwise.
-    """
-    earlier = [
-        incident.suspected
-        for incident in job.incidents
-        if not incident.open and incident.suspected and not incident.suspected.provable
-    ]
-    if event.where and any(stall.where == event.where for stall in earlier):
-        return True
-    if event.where and earlier and earlier[-1].where:
-        return False  # the lines of this stall and of the last are both known, and they differ
-    return _ended_here_before(job, event)
-
-
-def _ended_here_before(job: Job, event: Suspected) -> bool:
+def ended_here_before(job: Job, event: Suspected) -> bool:
     """Return whether the previous attempt was ended for an unproved hang, at this step or a later one."""
     # An incident's `suspicion` stays true only if it has not ended the attempt.
     previous = [
@@ -114,17 +101,16 @@ def _ended_here_before(job: Job, event: Suspected) -> bool:
     return any(not stall.provable and (event.step or 0) <= (stall.step or 0) for stall in stalls)
 
 
-def _restart_cost_s(job: Job, event: Suspected, now: float) -> float:
+def _restart_cost_s(job: Job, event: Suspected, stalled_at: float) -> float:
     """The startup time plus the training time since the newest known checkpoint or snapshot.
 
     An attempt that took 60 s to start, then ran 100 steps in 1000 s and has saved 80 of them, costs 60 + 200 s. The
-    time since the last progress (`blind_s`) does not count.
+    time since the last progress, at `stalled_at`, does not count.
     """
     attempt = job.latest_attempt
     if attempt is None:
         return 0.0
 
-    stalled_at = now - event.blind_s
     resumed_step = attempt.resumed_step or 0
     completed_step = (event.step or 0) - 1
     if attempt.started_at is None or completed_step <= resumed_step:

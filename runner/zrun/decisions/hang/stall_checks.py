@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from msgspec import structs
+
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.rows import RowFlag
@@ -21,21 +23,32 @@ from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.meetings import consider_meetings
 from zrun.decisions.hang.roll_call import collective_of, format_details, summarize_stall
 from zrun.decisions.hang.signs import LIKELY, confidence_of, find_second_signs, narrow_suspects
+from zrun.decisions.hang.stall import NAMED_AFTER_S, Activity
+from zrun.decisions.hang.stall_facts import WEAK_EVIDENCE_FACTOR, describe_stall
 from zrun.decisions.hang.suspicion import MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
 from zrun.decisions.hang.timeouts import Limit, format_seconds
 from zrun.wire.report import Wait
 
-_WEAK_EVIDENCE_FACTOR: Final = 1.5
-"""A stall is suspected only after this multiple of its limit if nothing but its duration speaks for a hang."""
 _BUSY_S: Final = 3.0
 """A suspect counts as busy for this long after activity, since I/O pauses and reports come once per second."""
 _SLOW_FACTOR: Final = 3.0
 """Report a rank that still makes progress as slow once others have waited this multiple of the timeout."""
 _MISMATCH_LIMIT: Final = Limit("mismatch", 10.0, "mismatched collectives cannot complete")
 """The limit for ranks in mismatched collectives, unless their phase has a shorter one."""
+_CYCLE_LIMIT: Final = Limit("cycle", 30.0, "devices that wait for each other cannot go on")
+"""Until then, a cycle of devices may be due to asynchronous collectives beside a long kernel."""
+_WORK_SIGNS: Final = {
+    Activity.BUSY: "at work (CPU, files, network or output)",
+    Activity.BLOCKED: "blocked in a file system",
+}
+_DELIBERATE_WAITS: Final = {
+    Wait.LISTENS: "listens for connections",
+    Wait.READS_STDIN: "reads standard input",
+    Wait.CHILD: "has started a child process",
+}
 
 
-def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> Suspicion | None:
+def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank], now: float) -> Suspicion | None:
     """Detect a wait in a collective that is longer than allowed, whether or not the other ranks make progress."""
     overdue = [
         observed
@@ -64,41 +77,68 @@ def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> 
     text = summarize_stall(diagnosis, len(live_ranks))
     confidence = confidence_of(diagnosis, live_ranks, [reason], provable=False)
     because = [reason, *diagnosis.because]
-    suspicion = build_suspicion(context, diagnosis, text, because, confidence, timed_out=True, blind_s=waited)
+    phase_limit = max((observed.limit for observed in diagnosis.culprits), key=lambda limit: limit.seconds)
+    stall = describe_stall(context, diagnosis, live_ranks, phase_limit, now=now, on_purpose=False)
+    # Culprits that make progress have no stall of their own, so the times are those of the wait.
+    began_at = now - waited
+    stall = structs.replace(
+        stall,
+        began_at=began_at,
+        idle_since=began_at,
+        patience_from=began_at,
+        is_early=False,
+        # A single rank waits only for its own device, which torch never times out.
+        awaited_since=began_at if len(live_ranks) > 1 or stall.limit_is_set else None,
+        timeout_s=limit.seconds,
+    )
+    suspicion = build_suspicion(
+        context, diagnosis, text, because, confidence, timed_out=True, blind_s=waited, stall=stall
+    )
     # The culprits may have been making progress all along, so only that of a waiting rank withdraws this suspicion.
     return replace(suspicion, no_progress_s={observed.rank: observed.no_progress_s for observed in overdue})
 
 
 def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now: float) -> Suspicion | None:
-    """Detect ranks that have made no progress within the timeout of their phase.
+    """Detect ranks that have made no progress within the timeout of their phase, or for NAMED_AFTER_S.
 
     Provably mismatched collectives are reported after `_MISMATCH_LIMIT`, even if no rank is over its limit.
     """
     # A rank that a signal has stopped (state T) is left to proofs.py.
     if any(observed.row.state == "T" for observed in live_ranks):
         return None
-    is_any_over_limit = any(observed.is_past_timeout for observed in live_ranks)
+    is_any_stalled = any(observed.is_stalled for observed in live_ranks)
     may_mismatch = any(
         observed.awaits_peers_or_device and observed.no_progress_s >= _MISMATCH_LIMIT.seconds for observed in live_ranks
     )
-    if not (is_any_over_limit or may_mismatch):
+    if not (is_any_stalled or may_mismatch):
         return None
 
     diagnosis = _diagnose(live_ranks, context.meeting_positions)
     culprits = diagnosis.culprits
-    provable = _is_provable(diagnosis)
+    stalled_s = min(observed.no_progress_s for observed in culprits)
     limits = [observed.limit for observed in culprits]
-    if provable and diagnosis.kind == "mismatched":
+    if stalled_s >= _CYCLE_LIMIT.seconds and _is_cycle_of_devices(diagnosis):
+        diagnosis = replace(diagnosis, certain=True)
+        limits.append(_CYCLE_LIMIT)
+    elif _is_provable(diagnosis) and diagnosis.kind == "mismatched":
         limits.append(_MISMATCH_LIMIT)
-    elif not is_any_over_limit:
+    elif not is_any_stalled:
         return None  # the wait was no proved mismatch after all, and its phase still allows it
 
     # A certain deadlock gets the shortest timeout, since no rank can do its phase's work while blocked.
     choose = min if diagnosis.certain else max
     limit = choose(limits, key=lambda limit: limit.seconds)
-    if min(observed.no_progress_s for observed in culprits) < limit.seconds:  # a culprit still makes progress
+    named_after_s = max(observed.named_after_s for observed in culprits)
+    if stalled_s < min(limit.seconds, named_after_s):  # a culprit still makes progress
         return _check_slow(context, diagnosis, limit, len(live_ranks))
-    return _weigh_signs(context, diagnosis, live_ranks, limit, now=now, provable=provable)
+    return _weigh_signs(context, diagnosis, live_ranks, limit, now=now, provable=_is_provable(diagnosis))
+
+
+def _is_cycle_of_devices(diagnosis: Diagnosis) -> bool:
+    """Whether the culprits wait for each other in a cycle, each on its device or in a blocking call."""
+    culprits = diagnosis.culprits
+    are_blocked = all(observed.device_stalled or observed.is_certainly_blocked for observed in culprits)
+    return diagnosis.kind == "deadlock" and are_blocked and any(observed.device_stalled for observed in culprits)
 
 
 def _is_provable(diagnosis: Diagnosis) -> bool:
@@ -117,9 +157,20 @@ def _weigh_signs(
     now: float,
     provable: bool,
 ) -> Suspicion | None:
-    """Decide whether culprits that are over their `limit` are suspects. They may just be in a long step."""
+    """Decide whether culprits that have stalled are suspects. They may just be in a long step."""
     culprits = diagnosis.culprits
     no_progress_s = min(observed.no_progress_s for observed in culprits)
+    is_adaptive = context.watchdog.patience_s is None
+
+    # A patience that the user has set is not extended for deliberate waits.
+    waiting_signs = _signs_of_waiting(context, diagnosis, live_ranks) if is_adaptive and not provable else []
+    if waiting_signs:
+        for observed in culprits:
+            context.histories[observed.rank].waited_at = now
+    stall = describe_stall(context, diagnosis, live_ranks, limit, now=now, on_purpose=bool(waiting_signs))
+    if stall.activity.is_work:
+        for observed in culprits:
+            context.histories[observed.rank].busy_at = now
 
     # The duration alone is weak evidence, so look for other signs of a hang: peers wait for the culprits, or those use
     # no CPU, are in uninterruptible sleep or are blocked on the GIL.
@@ -128,8 +179,10 @@ def _weigh_signs(
     if not hang_signs:
         # Set-up, such as tokenizing a dataset, may compute for any length of time.
         have_begun_training = all(observed.row.step for observed in culprits)
-        if not have_begun_training or no_progress_s < _WEAK_EVIDENCE_FACTOR * limit.seconds:
-            return None
+        if not have_begun_training or no_progress_s < WEAK_EVIDENCE_FACTOR * limit.seconds:
+            if no_progress_s < NAMED_AFTER_S:
+                return None
+            stall = structs.replace(stall, is_early=stall.is_early or stall.activity.is_work)
         hang_signs = [f"step {culprits[0].row.step} unchanged"]
 
     because = [
@@ -144,16 +197,16 @@ def _weigh_signs(
     confidence = confidence_of(diagnosis, live_ranks, hang_signs, provable=provable)
 
     # Signs of work or of a deliberate wait speak against a hang. They prevent no suspicion, but mark it as `busy`.
-    work_signs = _signs_of_work(context, diagnosis, now)
-    if computing:
-        suspects = format_ranks(observed.rank for observed in culprits)
-        work_signs.append(f"the CPU is busy, and no rank is waiting for {suspects}")
-    waiting_signs: list[str] = []
-    # A patience that the user has set is not extended for deliberate waits.
-    if not provable and context.watchdog.patience_s is None:
-        waiting_signs = _signs_of_waiting(context, diagnosis, live_ranks)
+    suspects = format_ranks(observed.rank for observed in culprits)
+    if is_adaptive:
+        work_signs = [f"{suspects}: {_WORK_SIGNS[stall.activity]}"] if stall.activity.is_work else []
+    else:
+        work_signs = _signs_that_stop_patience(context, diagnosis, now)
+        if computing:
+            work_signs.append(f"the CPU is busy, and no rank is waiting for {suspects}")
 
     text = summarize_stall(diagnosis, len(live_ranks))
+    on_purpose = stall.activity is Activity.WAITING
     if not provable:  # these signs explain a longer wait, and a proved hang gets none
         because += work_signs + waiting_signs
     return build_suspicion(
@@ -162,8 +215,9 @@ def _weigh_signs(
         text,
         because,
         confidence,
-        busy=bool(work_signs or waiting_signs),
-        on_purpose=bool(waiting_signs),
+        busy=bool(work_signs) or on_purpose,
+        on_purpose=on_purpose,
+        stall=stall,
     )
 
 
@@ -174,7 +228,7 @@ def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: S
     """
     unblocked_ranks = [observed.rank for observed in diagnosis.culprits if not observed.awaits_peers_or_device]
     signs = []
-    for how, text in ((Wait.LISTENS, "listens for connections"), (Wait.READS_STDIN, "reads standard input")):
+    for how, text in _DELIBERATE_WAITS.items():
         if ranks := [rank for rank in unblocked_ranks if context.deliberate_waits.get(rank) is how]:
             signs.append(f"{format_ranks(ranks)} {text}")
 
@@ -186,8 +240,8 @@ def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: S
     return signs
 
 
-def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> list[str]:
-    """Describe the signs that the suspects work. With an explicit patience, only file I/O and the stack count."""
+def _signs_that_stop_patience(context: CheckContext, diagnosis: Diagnosis, now: float) -> list[str]:
+    """Describe the work during which a patience that the user has set does not run. An endless loop shows none."""
     signs = []
     # Whatever a rank's host is doing, it cannot explain a stalled GPU.
     suspects = [observed for observed in diagnosis.culprits if not observed.device_stalled]
@@ -200,16 +254,6 @@ def _signs_of_work(context: CheckContext, diagnosis: Diagnosis, now: float) -> l
     if working := [observed.rank for observed in suspects if RowFlag.AT_WORK in observed.row.flags]:
         who = format_ranks_with(working, "is", "are")
         signs.append(f"{who} saving, compiling or evaluating, according to the stack")
-
-    # A blocked rank may spin while it waits. So activity counts only for those that may be running the script's code.
-    active = [
-        observed.rank
-        for observed in diagnosis.unblocked_culprits
-        if now - context.histories[observed.rank].active_at < _BUSY_S
-    ]
-    if active and context.watchdog.patience_s is None:
-        who = format_ranks_with(active, "shows", "show")
-        signs.append(f"{who} work (CPU, disk, network, output or a child process)")
     return signs
 
 

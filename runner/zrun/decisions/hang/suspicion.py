@@ -12,6 +12,7 @@ from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.observer import RankHistory
 from zrun.decisions.hang.roll_call import collective_of
 from zrun.decisions.hang.signs import PROVED, classify_hang
+from zrun.decisions.hang.stall import has_new_facts
 from zrun.decisions.hang.timeouts import Limit, Limits
 from zrun.spec.job import Watchdog
 from zrun.wire.report import Wait
@@ -39,6 +40,8 @@ class CheckContext:
     meeting_positions: Mapping[int, MeetingPosition]
     uses_session: bool
     """Whether the script uses Session."""
+    group_timeouts: Mapping[int, tuple[float, float]]
+    """By process group: the timeout that it has, and the one that it would have without zrun."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ class Suspicion:
         old = earlier.event
         is_stronger = (new.timed_out and not old.timed_out) or (new.provable and not old.provable)
         has_fewer_suspects = self.culprits < earlier.culprits
-        if is_stronger or has_fewer_suspects:
+        if is_stronger or has_fewer_suspects or (not old.provable and has_new_facts(old.stall, new.stall)):
             return True
 
         # For example, a rank that stalled in the script's own code now has a stalled GPU. A proof stands despite that.
@@ -88,6 +91,8 @@ class Suspicion:
             return any(
                 observed.no_progress_s < SLOW_S for rank, observed in live_ranks.items() if rank not in self.culprits
             )
+        if len(suspects) < len(self.no_progress_s):
+            return True  # a suspect has finished its script
         # A time without progress that is now shorter than in the report has started over, so the rank has moved.
         return any(
             observed.no_progress_s < self.no_progress_s[observed.rank] and observed.row.state != "T"

@@ -1,6 +1,6 @@
 """Per-phase progress timeouts, either set in job.yaml or learned from the job's own timings.
 
-Exceeding a learned timeout only raises a suspicion. The attempt ends after a further wait; see patience.py.
+Exceeding a learned timeout only raises a suspicion. The attempt ends after a further wait; see deadline.py.
 """
 
 from collections import deque
@@ -28,9 +28,12 @@ EXIT_S: Final = 60.0
 """The automatic timeout after the script's last line."""
 _CUSTOM_PREFIX: Final = "own:"
 """Precedes the name of a custom phase in `phases_s`, to keep it apart from the built-in phases."""
+_PAUSE_PREFIX: Final = "pause:"
+"""Precedes a phase's name in `phases_s` for the longest pause that was completed in that phase."""
 _RECENT_STEPS: Final = 256
 """The number of step samples retained; about one is taken per second."""
 _RECENT_PAUSES: Final = 8
+_DEFAULTS: Final = Watchdog()
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +56,8 @@ class Limit:
     seconds: float
     source: str
     """Where the value comes from, for display. timeout_conflicts.py tests its prefix."""
+    is_set: bool = False
+    """The user has chosen it."""
 
 
 class Limits:
@@ -104,6 +109,13 @@ class Limits:
         """Record the duration of a suspected hang that resolved without intervention."""
         self._pauses = [*self._pauses, seconds][-_RECENT_PAUSES:]
 
+    def record_completed_pause(self, phase: Phase, own: str, seconds: float) -> None:
+        """Record a stall that has ended by itself in this phase, whether or not it was suspected."""
+        self._phases[_PAUSE_PREFIX + _key(phase, own)] = max(self.usual_pause_s(phase, own), seconds)
+
+    def usual_pause_s(self, phase: Phase, own: str) -> float:
+        return self._phases.get(_PAUSE_PREFIX + _key(phase, own), 0.0)
+
     def learned_timings(self) -> LearnedTimings:
         """Return the timings to pass to the next attempt."""
         return LearnedTimings(
@@ -132,7 +144,7 @@ class Limits:
                 return _configured_limit("exit", watchdog.exit_s, EXIT_S, why)
             case Phase.OWN:
                 if own in watchdog.phases_s:
-                    return Limit(own, watchdog.phases_s[own], "watchdog.phases")
+                    return Limit(own, watchdog.phases_s[own], "watchdog.phases", is_set=True)
                 return self._learned_phase_limit(phase, own or "own phases", own)
 
     def list_timeouts(self) -> list[Limit]:
@@ -155,7 +167,7 @@ class Limits:
     def _step_limit(self, is_warming_up: bool) -> Limit:
         watchdog = self._watchdog
         if watchdog.step_s is not None:
-            return Limit("step", watchdog.step_s, "watchdog.step")
+            return Limit("step", watchdog.step_s, "watchdog.step", is_set=True)
 
         floor = max(watchdog.min_step_s, self._pause_floor())
         if is_warming_up or not self._steps:
@@ -165,7 +177,8 @@ class Limits:
         seconds = _scale_and_clamp(slowest, floor)
         # The three results differ only in their explanation of which bound has decided.
         if seconds == watchdog.min_step_s:
-            return Limit("step", seconds, f"watchdog.min_step; recent steps took at most {format_seconds(slowest)}")
+            source = f"watchdog.min_step; recent steps took at most {format_seconds(slowest)}"
+            return Limit("step", seconds, source, is_set=seconds != _DEFAULTS.min_step_s)
         if seconds == floor:
             return Limit("step", seconds, "learned: the job has recovered from pauses of this length")
         return Limit(
@@ -217,7 +230,7 @@ def _configured_limit(
 ) -> Limit:
     if seconds is None:
         return Limit(name, automatic_s, f"auto: {why}")
-    return Limit(name, seconds, f"watchdog.{name}")
+    return Limit(name, seconds, f"watchdog.{name}", is_set=seconds != getattr(_DEFAULTS, f"{name}_s"))
 
 
 def _scale_and_clamp(slowest: float, floor: float) -> float:

@@ -29,7 +29,9 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
 
 def _is_stalled(event: Suspected | None) -> bool:
     """Return whether the suspect is stalled. A slow or busy rank may still reach the stop step."""
-    return event is not None and not (event.cleared or event.busy or event.kind == "slow")
+    if event is None or (event.stall is not None and event.stall.is_early and not event.provable):
+        return False  # its phase allows the pause
+    return not (event.cleared or event.busy or event.kind == "slow")
 
 
 def handle_patience_expired(context: EventContext) -> None:

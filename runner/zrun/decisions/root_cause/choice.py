@@ -46,6 +46,11 @@ def find_root_cause(
     # ECHO and OURS are never the rank's own doing.
     own_failure = likeliest if likeliest is not None and root_cause_weight(likeliest) <= Weight.WEAK else None
 
+    # A pause that its phase still allows does not explain a rank's own error, nor the loss of a node.
+    has_other_cause = bool(lost_nodes) or (own_failure is not None and root_cause_weight(own_failure) is Weight.CAUSE)
+    if has_other_cause and suspicion is not None and _is_within_limit(suspicion):
+        suspicion = None
+
     # A suspicion is `cleared` once the detector has withdrawn it.
     if suspicion is not None and not suspicion.cleared and not _outweighs_hang(own_failure, suspicion, ordered):
         return hang_verdict(suspicion, ordered)
@@ -56,6 +61,10 @@ def find_root_cause(
     if likeliest is None or root_cause_weight(likeliest) is Weight.OURS:
         return unknown_cause_verdict(ordered)
     return secondary_only_verdict(ordered)
+
+
+def _is_within_limit(suspicion: Suspected) -> bool:
+    return suspicion.stall is not None and suspicion.stall.is_early and not suspicion.provable
 
 
 def _newest_of_each(failures: Sequence[Failure]) -> list[Failure]:

@@ -9,7 +9,7 @@ from typing import Final, cast
 
 from zrun.core.batches.bad_samples import BadSample
 from zrun.core.batches.batch_id import is_ordinal_id, ordinal_of
-from zrun.core.strings.formatting import format_duration
+from zrun.core.strings.formatting import format_duration, format_ranks
 from zrun.decisions.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
 IDLE_PAUSE_S: Final = 10.0
@@ -59,7 +59,7 @@ def describe_stall(rank: RankStatus) -> str:
         return "hung"
     if not rank["stalled"]:
         return ""
-    return "waiting" if rank["collective"] else "no progress"
+    return "waiting" if rank["collective"] or rank.get("waits_for") else "no progress"
 
 
 def describe_wait(rank: RankStatus) -> str:
@@ -69,6 +69,8 @@ def describe_wait(rank: RankStatus) -> str:
     """
     if not describe_stall(rank):
         return ""
+    if not rank["collective"] and (awaited := rank.get("waits_for")):
+        return f"{format_ranks(awaited)}, on its GPU"
     return rank["collective"] or ("data loader" if rank["in_loader"] else "")
 
 

@@ -7,7 +7,7 @@ a `LiveNode`. That report has one *row*, a heartbeat, for each rank.
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import asdict
 
@@ -62,6 +62,7 @@ class LiveNode:
 
 
 Nodes = Mapping[str, LiveNode]
+_MAX_AWAITED: Final = 8
 
 
 def nodes_view(job: Job, nodes: Nodes, limit_s: float) -> list[NodeStatus]:
@@ -152,10 +153,11 @@ def rank_view(
     has_collectives = RowFlag.RECORDER in row.flags and row.collectives_entered > 0
     # A new collective counts as progress too. The row's ages date from its report, so the report's own age is added.
     quiet_s = report_age_s + (min(row.progress_age_s, row.coll_age_s) if has_collectives else row.progress_age_s)
-    waits_for_hung = bool(hung) and RowFlag.IN_COLLECTIVE in row.flags
+    is_device_stalled = RowFlag.DEVICE_STALLED in row.flags
+    waits_for_hung = bool(hung) and (RowFlag.IN_COLLECTIVE in row.flags or is_device_stalled)
 
     collective = name_collective(row.coll_op, row.collectives_entered, collective_positions)
-    if RowFlag.DEVICE_STALLED in row.flags or row.coll_op in POINT_TO_POINT:
+    if is_device_stalled or row.coll_op in POINT_TO_POINT:
         # Show no sequence number. The host's is ahead of the one at which a stalled GPU is stuck, and a send has none.
         collective = row.coll_op
 
@@ -168,6 +170,7 @@ def rank_view(
         "age_s": round_finite(row.progress_age_s + (0.0 if ended else report_age_s)),
         "state": _rank_state(row, ended=ended),
         "collective": collective if RowFlag.IN_COLLECTIVE in row.flags else None,
+        "waits_for": sorted(hung)[:_MAX_AWAITED] if waits_for_hung and row.rank not in hung and not ended else [],
         "hung": row.rank in hung and not ended,
         "stalled": (quiet_s >= limit_s or waits_for_hung) and not ended,
         "watched": RowFlag.UNSEEN not in row.flags,

@@ -47,6 +47,7 @@ class RankStatus(TypedDict):
 
     `watched` is false while it leaves its work to other processes, whose steps and hangs zrun does not see.
     `stalled` is true while it makes no progress for longer than usual, and `hung` if the watchdog blames it.
+    `waits_for` has the first few hung ranks if it waits for them, in a collective or on its device.
     """
 
     rank: int
@@ -59,6 +60,7 @@ class RankStatus(TypedDict):
     collective: str | None
     watched: NotRequired[Annotated[bool, IfAbsent(value=True)]]
     can_save: NotRequired[bool]
+    waits_for: NotRequired[list[int]]
     hung: NotRequired[bool]
     stalled: NotRequired[bool]
     in_loader: bool
@@ -529,6 +531,27 @@ class JobVerdict(JobProgress):
     loss: NotRequired[LossStatus | None]
 
 
+class StallStatus(TypedDict):
+    """The stall that a running job is in. It has no `incident` while its phase allows it and the `ranks` work.
+
+    `activity` is idle, busy, blocked, waiting, stuck or locked. zrun ends the attempt at `ends_at` unless the ranks go
+    on. If it never will, that is null, and `why_not_ended` has the reason. `usual_s` is the longest pause that the job
+    has completed in this phase.
+    """
+
+    incident: int | None
+    ranks: list[int]
+    where: str | None
+    activity: str
+    text: str
+    stalled_s: float
+    usual_s: float
+    ends_in_s: float | None
+    ends_at: str | None
+    why_not_ended: str | None
+    hint: str | None
+
+
 class JobStatus(JobVerdict):
     """The status object: the verdict so far, plus live data.
 
@@ -543,6 +566,7 @@ class JobStatus(JobVerdict):
     limits: dict[str, str]
     """Each phase's hang timeout and its source, such as {"step": "20 s (watchdog.step)"}."""
     patience_s: float
+    stall: NotRequired[StallStatus | None]
     submitted_at_s: float
     ended_at_s: float | None
     now_s: float

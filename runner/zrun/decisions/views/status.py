@@ -94,9 +94,10 @@ def job_view(
         "metrics": next((dict(node.metrics) for node in nodes.values() if node.metrics), {}),
         "warnings": warnings,
         "left_behind": [leftover for node in nodes.values() for leftover in node.left_behind],
-        # The coordinator fills in these two, from its own measurements.
+        # The coordinator fills in these three, from its own measurements.
         "stragglers": [],
         "steps_per_s": None,
+        "stall": None,
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
         # Without a Session, the patience shown is that for a stall in the script's own code.
         "patience_s": patience_s(job, own_code=any(not node.uses_session for node in nodes.values())),

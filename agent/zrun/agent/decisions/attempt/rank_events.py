@@ -129,8 +129,12 @@ def _take_process_group(record: AttemptRecord, worker: WorkerRecord, note: RankE
         worker.whole_groups.discard(code)
 
     worker.record_group(note)
-    _take_group_timeout(record, float(note.get("timeout_s") or 0.0))
-    record.collective_limit_s = max(record.collective_limit_s, float(note.get("limit_s") or 0.0))
+    timeout_s = float(note.get("timeout_s") or 0.0)
+    limit_s = float(note.get("limit_s") or 0.0)
+    _take_group_timeout(record, timeout_s)
+    record.collective_limit_s = max(record.collective_limit_s, limit_s)
+    if timeout_s and limit_s:
+        record.group_timeouts[code] = (timeout_s, limit_s)
 
 
 def _take_bad_loss(record: AttemptRecord, loss: BadLoss) -> None:

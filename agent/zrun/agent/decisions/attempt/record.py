@@ -146,6 +146,8 @@ class AttemptRecord:
     # Timers and timeouts
     abort_until: float | None = None
     """Set once the ranks were asked to abort their communicators."""
+    group_timeouts: dict[int, tuple[float, float]] = field(default_factory=dict)
+    """By a process group's code: its timeout, and the one that it would have under torchrun."""
     collective_limit_s: float = 0.0
     """The longest timeout that any process group would have under plain torchrun."""
     collective_timeout_s: float = 0.0

@@ -17,6 +17,7 @@ from zrun.cli.output.incident_text import headline
 from zrun.cli.output.progress import format_progress
 from zrun.cli.output.resume_notice import describe_losses, describe_resume_point
 from zrun.cli.output.slowness import finding_lines, format_time, format_waits
+from zrun.cli.output.stall_lines import summarize_stall
 from zrun.cli.output.verdict_warnings import format_way_back, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import INTERRUPTED, Target, as_shown
@@ -66,6 +67,7 @@ def describe_status(view: StatusView) -> list[str]:
     view = as_shown(view)
     details = [
         *_progress(view),
+        *_stall(view),
         *_bad_losses(view),
         *_format_counters(view),
         *([format_time(view["time"])] if view["time"] else []),
@@ -106,6 +108,11 @@ def _progress(view: StatusView) -> list[str]:
         view = view.copy()
         view["metrics"] = {loss["name"]: loss["value"], **view["metrics"]}
     return [format_progress(view)] if view["step"] else []
+
+
+def _stall(view: StatusView) -> list[str]:
+    stall = view.get("stall")
+    return [] if stall is None else [summarize_stall(stall), *filter(None, [stall["hint"]])]
 
 
 def _bad_losses(view: StatusView) -> list[str]:

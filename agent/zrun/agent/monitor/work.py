@@ -1,0 +1,115 @@
+"""Defines when a rank that makes no progress *works*, and measures that through /proc.
+
+Only the last WINDOW_S count, and nothing from before the rank's last progress. The rank works if, in that time:
+
+- it and its children have used the CPU, files or the network at more than the rates below, on average; or
+- the thread that holds up the training has itself moved any data, however little. That is the rank's main thread or,
+  while the rank waits for a batch, the main thread of a loader worker.
+
+A tracker that samples the machine in the background does neither.
+"""
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from zrun.agent.monitor.process_sample import BUSY_IO, WORKING_CPU
+from zrun.core.host import procfs
+
+WINDOW_S: Final = 30.0
+BUSY_NETWORK: Final = 16 << 10
+"""Bytes per second. A slow download exceeds this rate, and a tracker's metrics do not."""
+
+
+class MainThread(NamedTuple):
+    """The totals of one process's main thread."""
+
+    io_bytes: int
+    sleeps: int
+    sockets: Mapping[int, int]
+    """The bytes of each of the process's connections, by inode. The kernel does not count them by thread."""
+
+
+@dataclass(frozen=True, slots=True)
+class Totals:
+    """What a rank and its children have done so far."""
+
+    at: float
+    cpu_s: float = 0.0
+    file_bytes: int = 0
+    sockets: Mapping[int, int] = field(default_factory=dict)
+    main_threads: Mapping[int, MainThread] = field(default_factory=dict)
+    """By pid, those that may hold up the training."""
+    printed_bytes: int = 0
+
+
+class _Interval(NamedTuple):
+    ended_at: float
+    seconds: float
+    cpu_s: float
+    file_bytes: int
+    network_bytes: int
+    main_thread_moved: bool
+
+
+class WorkMeter:
+    """Follows one stall of one rank. Times are monotonic."""
+
+    def __init__(self, first: Totals) -> None:
+        self.latest = first
+        self._intervals: deque[_Interval] = deque()
+
+    def record(self, totals: Totals, *, disturbed: bool) -> None:
+        """Add a measurement. `disturbed` says that the rank may have written a dump for the agent since the last."""
+        before = self.latest
+        self.latest = totals
+        while self._intervals and self._intervals[0].ended_at <= totals.at - WINDOW_S:
+            self._intervals.popleft()
+
+        # A dump wakes the main thread, and may be written by it. But it prints nothing.
+        is_scripts_doing = not disturbed or totals.printed_bytes != before.printed_bytes
+        interval = _Interval(
+            ended_at=totals.at,
+            seconds=totals.at - before.at,
+            cpu_s=max(0.0, totals.cpu_s - before.cpu_s),  # a process may have left the tree with its totals
+            file_bytes=0 if disturbed else max(0, totals.file_bytes - before.file_bytes),
+            network_bytes=_transferred(before.sockets, totals.sockets),
+            main_thread_moved=is_scripts_doing and _has_main_thread_moved_data(before, totals),
+        )
+        self._intervals.append(interval)
+
+    @property
+    def works(self) -> bool:
+        seconds = sum(interval.seconds for interval in self._intervals)
+        return seconds > 0 and (
+            sum(interval.cpu_s for interval in self._intervals) >= WORKING_CPU * seconds
+            or sum(interval.file_bytes for interval in self._intervals) >= BUSY_IO * seconds
+            or sum(interval.network_bytes for interval in self._intervals) >= BUSY_NETWORK * seconds
+            or any(interval.main_thread_moved for interval in self._intervals)
+        )
+
+
+def _has_main_thread_moved_data(before: Totals, after: Totals) -> bool:
+    for pid, thread in after.main_threads.items():
+        earlier = before.main_threads.get(pid)
+        if earlier is None:
+            continue
+        # A thread's counters miss send() and recv(). So its process's traffic is the thread's if that has run too.
+        uses_network = thread.sleeps != earlier.sleeps and _transferred(earlier.sockets, thread.sockets) > 0
+        if thread.io_bytes != earlier.io_bytes or uses_network:
+            return True
+    return False
+
+
+def _transferred(before: Mapping[int, int], after: Mapping[int, int]) -> int:
+    return sum(max(0, count - before.get(inode, 0)) for inode, count in after.items())
+
+
+def read_main_thread(pid: int, sockets: Mapping[int, int]) -> MainThread:
+    task = procfs.PROC / f"{pid}/task/{pid}"
+    return MainThread(
+        io_bytes=procfs.read_number(task / "io", "rchar:") + procfs.read_number(task / "io", "wchar:"),
+        sleeps=procfs.read_number(task / "status", "voluntary_ctxt_switches:"),
+        sockets=sockets,
+    )

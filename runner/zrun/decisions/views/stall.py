@@ -1,0 +1,86 @@
+"""Describes the stall that a running job is in: who, where, whether it works, and when zrun will act."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from zrun.core.strings.formatting import format_ranks, format_ranks_with, format_timestamp
+from zrun.decisions.events import Suspected
+from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
+from zrun.decisions.hang.patience import is_adaptive
+from zrun.decisions.hang.stall import Activity, Stall
+from zrun.decisions.job.incidents.diagnosis import current_incident
+from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
+from zrun.decisions.job.state import Job
+from zrun.decisions.transitions import TRAINING, Stage
+from zrun.decisions.views.schema import StallStatus
+
+LINK_CHECKS: Final = (
+    "check the links between the ranks: run with NCCL_DEBUG=INFO, set NCCL_SOCKET_IFNAME (or GLOO_SOCKET_IFNAME), "
+    "and try NCCL_P2P_DISABLE=1 or NCCL_IB_DISABLE=1"
+)
+_ACTIVITIES: Final = {
+    Activity.IDLE: "it is idle",
+    Activity.BUSY: "it is busy",
+    Activity.BLOCKED: "it is blocked in a file system",
+    Activity.WAITING: "it appears to wait on purpose",
+    Activity.STUCK: "a kernel or a link seems stuck",
+    Activity.LOCKED: "its loader worker is deadlocked",
+}
+
+
+def stall_view(
+    job: Job, pause: Suspected | None, lines: Mapping[int, str], now: float, now_unix: float
+) -> StallStatus | None:
+    """Return the job's current stall, or None.
+
+    `pause` is the hang detector's latest look at a stall, which need not have an incident. `lines` has the source lines
+    that the agents have found for stalled ranks. `now` is on the job machine's clock.
+    """
+    incident = current_incident(job)
+    event = incident.suspected if incident is not None else pause
+    is_running = job.stage in TRAINING and job.stage is not Stage.SUSPENDED
+    if not is_running or event is None or event.stall is None or event.attempt != job.attempt:
+        return None
+
+    stall = event.stall
+    # An incident gets stacks of its own, whose lines are part of its headline. That omits the host of a stalled device.
+    line = event.where if incident is not None and not event.on_device else lines.get(event.ranks[0])
+    reason = reason_not_to_act(job, event)
+    deadline = NEVER if reason else _announced_deadline(job, event, stall)
+    ends_in_s = None if deadline == NEVER else max(0.0, deadline - now)
+    return {
+        "incident": incident.number if incident is not None else None,
+        "ranks": list(event.ranks),
+        "where": line,
+        "activity": stall.activity.value,
+        "text": _describe(event, stall, incident.headline if incident is not None else "", line),
+        "stalled_s": round(max(0.0, now - stall.began_at), 1),
+        "usual_s": round(stall.usual_s, 1),
+        "ends_in_s": None if ends_in_s is None else round(ends_in_s, 1),
+        "ends_at": None if ends_in_s is None else format_timestamp(now_unix + ends_in_s, timespec="seconds"),
+        "why_not_ended": (reason or why_never(stall)) if ends_in_s is None else None,
+        "hint": LINK_CHECKS if stall.in_first_collective else None,
+    }
+
+
+def _announced_deadline(job: Job, event: Suspected, stall: Stall) -> float:
+    timers = [job.timers[name] for name in (PATIENCE, BUSY) if name in job.timers]
+    if not timers:
+        return find_deadline(job, event, stall)
+    if is_adaptive(job) or stall.awaited_since is None:
+        return min(timers)
+    # The timers of a patience that the user has set take no account of the collective timeouts.
+    timeouts = [stall.awaited_since + seconds for seconds in (stall.timeout_s, stall.torch_timeout_s) if seconds]
+    return min(timers + timeouts)
+
+
+def _describe(event: Suspected, stall: Stall, headline: str, line: str | None) -> str:
+    """`headline` is that of the stall's incident, or "" if it has none."""
+    if not headline:
+        state = _ACTIVITIES[stall.activity].removeprefix("it is ") if stall.activity.is_work else "pausing"
+        place = f"phase {stall.phase}, at {line}" if line else f"phase {stall.phase}"
+        return f"{format_ranks_with(event.ranks, 'is', 'are')} {state} ({place})"
+
+    host = f"; the host of {format_ranks(event.ranks[:1])} is at {line}" if line and event.on_device else ""
+    activity = "the ranks have not connected" if stall.in_first_collective else _ACTIVITIES[stall.activity]
+    return f"{headline}{host}; {activity}"
