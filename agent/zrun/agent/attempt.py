@@ -193,11 +193,13 @@ class Attempt:
 
     # --- polling the ranks, and requests to them
 
-    def sample(self, living: Sequence[WorkerRecord]) -> None:
+    def sample(self, living: Sequence[WorkerRecord], *, takes_stacks: bool) -> None:
         """Sample the process state and memory use of the live ranks."""
         pids = {worker.rank: worker.pid for worker in living}
         self.reported_heartbeats.sample(pids, time.monotonic())
         self.oom_watch.sample(pids, time.time())
+        if not takes_stacks:
+            return
         self.stack_sampler.resample_suspects(living)
         self.stack_sampler.watch_start(living, has_spawned_group=bool(self.reported_group))
 
