@@ -2,12 +2,15 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 from itertools import dropwhile
 
+from tests.e2e.chaos import small_disk
 from tests.support.e2e.standbys import wait_for_standbys
+from tests.support.state import sleeping_engine
 from tests.transparency.checks import without_own_lines
 
 INTERRUPTED_BAR = re.compile(
@@ -40,6 +43,20 @@ def with_tool(side, line):
     tool.write_text(f"#!{sys.executable}\n{code}")
     tool.chmod(0o755)
     to_the_end(side, line)
+
+
+def with_engine(side, line):
+    """Install the inference engine as pip would."""
+    (folder := side.root / "site-packages").mkdir()
+    shutil.copy(sleeping_engine.__file__, folder / "serving.py")
+    to_the_end(side, line)
+
+
+def with_small_disk(side, line):
+    """Run the line with a disk of 24 MiB at ../disk."""
+    with small_disk(side.root / "disk") as is_mounted:
+        assert is_mounted
+        to_the_end(side, line)
 
 
 def _start_held(side, line, name):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from tests.transparency import drivers
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/changes.md"
 SAMPLES = 3200
@@ -218,3 +219,24 @@ def test_a_save_in_the_scripts_cleanup_leaves_what_it_leaves_under_torchrun(side
         assert [path.read_text() for path in side.folder.glob("began-*")] == [f"0\n{resumed_step}\n"] * 2
         weights.append([torch.load(path).tolist() for path in sorted(side.folder.glob("final-*"))])
     assert weights[0] == weights[1]
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", ["best", "engine"])
+def test_a_killed_session_ends_as_under_torchrun(sides, kind):
+    """torchrun's job starts over. Behind zrun, the tensors of `run.state` and the weights come from a save."""
+    launcher = "torchrun --standalone --local-addr 127.0.0.1 --max-restarts 1 --nproc-per-node 2"
+    for side in sides:
+        drivers.with_engine(
+            side, f"FAULT=kill [zrun --set 'checkpoint.every=10 steps'] {launcher} session_job.py {kind}"
+        )
+        assert side.process.returncode == 0, side.stream("stderr").decode()
+        assert (side.root / "fault").exists()
+
+    bare, zrun = sides
+    console = zrun.stream("stderr").decode()
+    assert zrun.files() == bare.files()
+    assert "resumed at step" in console
+    assert "zrun: warning" not in console

@@ -117,6 +117,17 @@ OWN_RANKS = [
     Case("unknown-launcher", "[zrun] python workers.py subprocess:2", "subprocess.pt", LONE, check=checks.watched_its_workers),
 ]
 
+NCCL = "TORCH_NCCL_ASYNC_ERROR_HANDLING=1"
+"""Under Session, this variable has another default."""
+SESSION_JOB = "torchrun --nproc-per-node 2 session_job.py"
+MADE_ROOM = "zrun has deleted the checkpoint"
+SESSIONS = [
+    Case("session-tensors", f"{NCCL} [zrun] {SESSION_JOB} best", "model-1.pt state-1", TORCHRUN),
+    Case("session-sleeping-engine", f"{NCCL} [zrun] {SESSION_JOB} engine", "model-1.pt", TORCHRUN, drivers.with_engine),
+    Case("session-full-disk", f"{NCCL} [zrun --set checkpoint.dir=$SIDE_ROOT/disk/checkpoints] {SESSION_JOB} full-disk", "model-1.pt", TORCHRUN,
+         drivers.with_small_disk, check=checks.said(MADE_ROOM), warns=MADE_ROOM, marks=(pytest.mark.system("root"),)),
+]
+
 LOGGING = "--log-dir logs --role trainer --tee 0:3,1:1,2:1 --redirects 1:2 --local-ranks-filter 0,1,3 --duplicate-stdout-filters 1,,,UTF"
 PREFIX = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE='<${role_name}|${rank}|${local_rank}|$other> '"
 LISTED = "--signals-to-handle SIGTERM,SIGINT,SIGUSR1,SIGHUP"
@@ -181,7 +192,7 @@ SWEEPS = [
 ]
 # fmt: on
 
-CASES = [*COMMANDS, *LAUNCHERS, *OWN_RANKS, *IN_PLACE, *SWEEPS]
+CASES = [*COMMANDS, *LAUNCHERS, *OWN_RANKS, *SESSIONS, *IN_PLACE, *SWEEPS]
 
 
 def rows_for(case):
