@@ -75,6 +75,9 @@ class Attempt:
     def error_of(self, rank):
         return next((event for event in self.events[rank] if event["kind"] == "last-words" and event["final"]), None)
 
+    def has_reported_risk(self):
+        return any(event["kind"] == "resume-risk" for events in self.events for event in events)
+
     def has_warned(self):
         return MESSAGE in self.output or any(MESSAGE in str(event) for events in self.events for event in events)
 
@@ -264,7 +267,9 @@ class Sweep:
         if not attempt.has_ended:
             return "the ranks hang"
         if all(attempt.weights):
-            if attempt.weights != self._weights:
+            # If zrun cannot look for its own state, Lightning resumes from its checkpoint, which lacks the generators.
+            may_differ = self._loop == "lightning" and point.moment == "resume" and attempt.has_reported_risk()
+            if attempt.weights != self._weights and not may_differ:
                 return "the job has ended with other weights"
             return "zrun has hidden its error" if attempt.is_reached and not attempt.has_warned() else ""
 

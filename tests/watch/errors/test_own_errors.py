@@ -52,6 +52,8 @@ def hooked(original):
         (calling("zrun.watch.x", raising("zrun.restart.x")), "disable_hooks=restart"),
         (dynamo.wrap(lambda: None, raising("zrun.watch.x")), "disable_hooks=all"),
         (raising("zrun.watch.x"), None),
+        (raising("zrun.state.data.loader"), None),
+        (raising("zrun.state.data.loader_parts"), "disable_hooks=state"),
         (calling("zrun.state.session.loop", raising("zrun.state.saves.x")), None),
         (calling("zrun.state.session.loop", raising("zrun.state.memory.x")), "checkpoint.memory_every=off"),
         (in_module("zrun.integrations.hf.x", "def run():\n    {}[0]", Loader=Loader), "disable_hooks=state"),

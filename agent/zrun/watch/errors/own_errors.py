@@ -29,10 +29,10 @@ _FETCHERS: Final = "torch.utils.data._utils.fetch"
 _PEERS: Final = "zrun.watch.rank.consensus"
 _ASKED_FOR: Final = (
     "zrun.state.session.",
-    "zrun.state.data.loader",
+    "zrun.state.data.loader.",
     "zrun.integrations.accelerate.",
-    "zrun.integrations.hf.callback",
-    "zrun.integrations.lightning.callback",
+    "zrun.integrations.hf.callback.",
+    "zrun.integrations.lightning.callback.",
 )
 """The modules that a script calls itself, so that `disable_hooks` does not turn them off."""
 _SNAPSHOTS: Final = "zrun.state.memory."
@@ -93,7 +93,7 @@ def _find_switch(modules: list[dict[str, object]]) -> str | None:
     layer = max(map(_layer_of, modules), key=list(Layer).index)
     rank = armed_rank()
     is_of_session = layer is Layer.STATE and rank is not None and rank.has_flag(Flag.USES_SESSION)
-    if is_of_session or any(name.startswith(_ASKED_FOR) for name in names):
+    if is_of_session or any(f"{name}.".startswith(_ASKED_FOR) for name in names):
         return "checkpoint.memory_every=off" if any(name.startswith(_SNAPSHOTS) for name in names) else None
 
     if layer is not Layer.WATCH:
