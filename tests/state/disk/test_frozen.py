@@ -30,7 +30,6 @@ from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import frozen_writer
 from zrun.state.tensors.frozen_sources import ModelFiles
 from zrun.state.tensors.reader import FrozenMissingError
-from zrun.worker import EngineAdapter, register_adapter
 
 __all__ = ["at_exit", "on_ranks"]
 
@@ -194,16 +193,6 @@ def test_an_export_is_complete_or_says_what_it_lacks(tmp_path):
     (warning,) = export_checkpoint(saved.path, tmp_path / "part", "torch").warnings
     assert warning.startswith("2 frozen tensors of model were not exported (layers.0, layers.1)")
     assert torch.load(tmp_path / "part" / "model.pt").keys() == {"adapter", "layers.2"}
-
-
-class ShardedAdapter(EngineAdapter):
-    wrapped = "net"
-
-    def weights(self):
-        return self.engine.parts
-
-
-register_adapter(Sharded, ShardedAdapter)
 
 
 @pytest.mark.parametrize("pretrained", [False, True])

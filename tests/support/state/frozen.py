@@ -13,7 +13,7 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.disk import frozen
 from zrun.state.disk.frozen import SavePlan
 from zrun.watch.rank import consensus
-from zrun.worker import Partition, Segment
+from zrun.worker import EngineAdapter, Partition, Segment, register_adapter
 
 LAYER = 4 * 128 * 128
 SMALL = LAYER // 8
@@ -117,3 +117,13 @@ def on_ranks(monkeypatch):
 
     monkeypatch.setattr(consensus, "meeting", consensus.nullcontext)
     return run
+
+
+class ShardedAdapter(EngineAdapter):
+    wrapped = "net"
+
+    def weights(self):
+        return self.engine.parts
+
+
+register_adapter(Sharded, ShardedAdapter)
