@@ -72,6 +72,8 @@ COMMANDS = [
     Case("nohup", "nohup [zrun] python member.py one", "one.pt", LONE, drivers.hangup_in("one")),
     Case("background", "[zrun] python member.py one & wait $!", "one.pt", LONE_CHILD),
     Case("nohup-shell-script", "nohup [zrun] bash stages.sh 0", "first.pt second.pt", TORCHRUN, drivers.hangup_in("data"), jobs=2),
+    Case("error-in-zrun", "[zrun] python defective.py zrun.watch.errors.sample_hooks _TrackedIndices", "model.pt", LONE,
+         warns="failing-sample was disabled", check=checks.said("failing-sample was disabled"), marks=(pytest.mark.disables_hooks,)),
     Case("own-status", "[zrun] python loop.py 3", "model.pt", LONE, status=3),
     Case("failed-make", "[zrun] make release", "refused.pt ledger", status=2, warns="reached no launcher", marks=MAKE),
     Case("ctrl-c-in-loop", "for name in one two; do [zrun] python member.py $name; done 2> ../log", "", LONE_CHILD, drivers.ctrl_c_in("one"),
