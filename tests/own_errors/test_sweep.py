@@ -14,6 +14,7 @@ CONTAINED = {
     "loop": [Point("zrun.watch.pytorch.backward_loss", "step", 1)],
     "trainer": [
         Point("zrun.state.resize", "set-up", 1),
+        Point("zrun.integrations.hf.installers", "step", 1),
         Point("zrun.integrations.hf.plan", "set-up", 1),
         Point("zrun.restart.script_saves.hooks", "start", 1),
     ],

@@ -43,6 +43,7 @@ def install_steps(patches: Patches, rank: RankContext) -> None:
         observers.as_phase(f"Trainer.{name}", Phase.SAVE)
     observers.attach("Trainer._maybe_log_save_evaluate", partial(_phase_for_override, patches, observers))
     observers.as_phase("Trainer.push_to_hub", Phase.OWN, "push to hub")
+    observers.framework_steps.guard = observers.guard
     features.steps = observers
 
 

@@ -35,6 +35,7 @@ def report_training(trainer: Any) -> None:
 def install(patches: Patches, rank: RankContext) -> None:
     """Report Lightning's steps, evaluations and saves."""
     observers = Observers(patches, rank)
+    observers.framework_steps.guard = observers.guard
     is_optional = rank.settings.on_bad_loss == "off"  # otherwise it also checks the loss, on all ranks together
     patches.around("call._call_callback_hooks", _Progress(observers).dispatch, optional=is_optional)
     observers.as_phase("Trainer.save_checkpoint", Phase.SAVE)

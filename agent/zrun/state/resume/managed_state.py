@@ -106,6 +106,7 @@ class ManagedTraining(Saver):
         self._context = current_rank()
         self._training = training_of(self._context)
         """The rank's one `Training`, which counts the steps of all calls of `train()`, and runs the savers."""
+        self._steps = framework_steps_of(self._context)
         self._sequence = self._context.part(StateSequence)
         """zrun's series of saved states, which only one call of `train()` can use at a time.
 
@@ -389,9 +390,12 @@ class ManagedTraining(Saver):
         if self._extra_saver is not None:
             # A requested save need not repeat a checkpoint that the framework has just written.
             self._extra_saver.step = None if self._framework_saved else step
-        framework_steps_of(self._context).on_safe_point(step)
+        self._steps.on_safe_point(step)
 
     def _advance(self, step: int, position: dict[str, Any]) -> None:
+        # Without the start of a step, this rank would keep the previous step's capture, and leave out a meeting.
+        if self._steps.guard is not None and self._steps.guard.disabled:
+            raise CheckpointError("the training's steps are no longer reported")
         if self._deferred_claim_step is not None:
             self._state_saver.checkpoints.claim(self._deferred_claim_step)
             self._deferred_claim_step = None

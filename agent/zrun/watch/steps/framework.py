@@ -4,6 +4,7 @@ import time
 from typing import Any
 
 from zrun.core.field_effects import Script
+from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.observers import DeviceProgress
@@ -36,6 +37,8 @@ class FrameworkSteps:
         self._device_steps: DeviceProgress | None = None
         self.has_begun = False
         """Whether a framework has entered its loop in this process."""
+        self.guard: Guard | None = None
+        """That of the feature which reports the events. Once it is disabled, the starts of steps go unreported."""
 
     @property
     def _is_source(self) -> bool:
