@@ -122,6 +122,25 @@ except ChildFailedError:
     assert "warning" not in output
 
 
+def test_the_launchers_error_names_the_rank_that_has_failed(folder):
+    folder.write(
+        "broken.py", "import os, time\nif os.environ['RANK'] == '1':\n    raise KeyError('label')\ntime.sleep(600)"
+    )
+    folder.tool("""
+from torch.distributed import run
+try:
+    run.run(run.parse_args(["--nproc-per-node=2", "broken.py"]))
+except Exception as error:
+    open("stages", "a").write(str(error.get_first_failure()[0]))
+    raise
+""")
+    output = folder.ends("tool", status=1)
+    assert folder.stages == ["1"]
+    [last_line] = [line for line in output.splitlines() if "ChildFailedError: " in line]
+    assert "rank 1: KeyError" in last_line
+    assert "Root Cause" not in output
+
+
 def test_a_script_may_activate_an_environment_without_zrun(folder):
     other = folder.folder / "other"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", other], check=True)

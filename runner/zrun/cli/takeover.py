@@ -11,6 +11,7 @@ empty if the command runs as a plain child. The command's processes share their 
 """
 
 import json
+import os
 import shlex
 import signal
 import socket
@@ -27,7 +28,7 @@ from zrun.cli.commands.running.torchrun_form import Request
 from zrun.cli.launcher import descriptors, task_job
 from zrun.cli.main import report_errors
 from zrun.cli.output import console
-from zrun.cli.output.verdict import command_exit_status, program_exit_status
+from zrun.cli.output.verdict import command_exit_status, find_fatal_incident, program_exit_status
 from zrun.cli.takeover_request import read_launch
 from zrun.client.lookup import Target
 from zrun.client.stored import read_verdict
@@ -188,6 +189,9 @@ def run_launch(launch: Launch, request: Request, folder: CommandFolder, context:
             raise
 
     part.finish(code)  # records a success, so that the launch can be skipped next time
+    if code and part.folder is not None and (fatal := find_fatal_incident(read_verdict(part.folder))):
+        with suppress(OSError):
+            folder.leave_cause(os.getppid(), fatal["rank"], fatal["headline"])
     if request.spec.is_stage and part.folder is not None and (status := program_exit_status(read_verdict(part.folder))):
         raise SystemExit(in_front.finish_host(part.folder, status))
     # `command_exit_status` is not 0 if the program itself has exited with a status of its choice.

@@ -47,7 +47,7 @@ def format_verdict(
     `command` is the one that the user typed. For a remote job, `run_dir` is no path, but the text `zrun logs JOB`.
     Paths for which `is_deleted` holds are not shown.
     """
-    fatal = _find_fatal_incident(status)
+    fatal = find_fatal_incident(status)
     if fatal is not None and command_exit_status(status):
         return _format_own_exit(status, fatal, run_dir, is_deleted)
 
@@ -86,13 +86,13 @@ def format_ending(
 
 def command_exit_status(status: JobVerdict) -> int:
     """Return the status with which a command has chosen to end, as by `exit 3` in its shell script, or else 0."""
-    fatal = _find_fatal_incident(status)
+    fatal = find_fatal_incident(status)
     return (fatal["exit_code"] or 0) if fatal is not None and fatal["class"] == FaultClass.EXIT else 0
 
 
 def program_exit_status(status: JobVerdict) -> int:
     """Return the status that a shell would have got from the process that failed the job, or 0 if that is unknown."""
-    fatal = _find_fatal_incident(status)
+    fatal = find_fatal_incident(status)
     if fatal is None:
         return 0
     if number := Signals.__members__.get(fatal["signal"] or ""):
@@ -123,7 +123,7 @@ def _format_error(title: str, fatal: IncidentSummary) -> list[str]:
 def _format_findings(status: JobVerdict) -> list[str]:
     """Repeat the latest findings. Those that still held at the end take precedence."""
     findings = sorted(status["findings"], key=lambda finding: finding["current"])
-    fatal = _find_fatal_incident(status)
+    fatal = find_fatal_incident(status)
     # If a leak has failed the job, the title says so. The finding that forecast it is then left out.
     if fatal is not None and (growth := fatal["growth"]):
         findings = [finding for finding in findings if finding["code"] != f"{growth['resource']}-grows"]
@@ -187,7 +187,7 @@ def _find_origin(status: JobVerdict, fatal: IncidentSummary) -> IncidentSummary:
     return next((incident for incident in status["incidents"] if incident["id"] == fatal["first_incident"]), fatal)
 
 
-def _find_fatal_incident(status: JobVerdict) -> IncidentSummary | None:
+def find_fatal_incident(status: JobVerdict) -> IncidentSummary | None:
     """Return the incident that failed the job: the one that the status names, or the last."""
     incidents = status["incidents"]
     if status["state"] != JobState.FAILED or status["incident"] is None or not incidents:

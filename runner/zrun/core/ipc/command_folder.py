@@ -213,6 +213,19 @@ class CommandFolder:
             atomic_files.write_bytes(self.path / f"{kind}.notes", json.dumps([*earlier, value]).encode())
         return earlier
 
+    def leave_cause(self, launcher_pid: int, rank: int | None, headline: str) -> None:
+        """Tell the process that has called a launcher why its job has failed."""
+        self.note(f"cause-{launcher_pid}", json.dumps([rank, headline]))
+
+    def take_cause(self, launcher_pid: int) -> tuple[int | None, str]:
+        """Return the rank at fault and the headline, each if it is known, of that process's latest launch."""
+        kind = f"cause-{launcher_pid}"
+        if not (notes := self.notes(kind)):
+            return None, ""
+        self.drop_last_note(kind)
+        rank, headline = json.loads(notes[-1])
+        return rank, headline
+
     def drop_last_note(self, kind: str) -> None:
         with self._locked():
             atomic_files.write_bytes(self.path / f"{kind}.notes", json.dumps(self.notes(kind)[:-1]).encode())

@@ -4,6 +4,7 @@ The call's `LaunchConfig` is turned back into a torchrun command line, and stand
 """
 
 import dataclasses
+import os
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -56,13 +57,23 @@ def hook(hooks: Patches) -> None:
         if status is None:
             return original(config, entrypoint, args, *more, **named)
         if status:
-            errors = sys.modules["torch.distributed.elastic.multiprocessing.errors"]
-            failure = errors.ProcessFailure(local_rank=0, pid=0, exitcode=status, error_file="")
-            failure.message = "zrun's verdict above names the rank and the cause"
-            raise errors.ChildFailedError(name=str(entrypoint), failures={0: failure})
+            raise _child_failed(str(entrypoint), status, config.nproc_per_node)
         return dict.fromkeys(range(config.nproc_per_node))  # each rank's return value, which is None for a script
 
     hooks.around("launch_agent", launch_agent)
+
+
+def _child_failed(name: str, status: int, local_ranks: int) -> Exception:
+    """Return the error that torch's launcher raises for a failed job, with the cause that zrun has found."""
+    folder = CommandFolder.from_env()
+    rank, headline = folder.take_cause(os.getpid()) if folder is not None else (None, "")
+    errors = sys.modules["torch.distributed.elastic.multiprocessing.errors"]
+    failure = errors.ProcessFailure(local_rank=(rank or 0) % local_ranks, pid=0, exitcode=status, error_file="")
+    failure.message = headline or "see zrun's verdict above"
+    error: Exception = errors.ChildFailedError(name=name, failures={rank or 0: failure})
+    # torch's own text would name this host and some rank as the root cause, even if no single rank is at fault.
+    error.args = (f"the job has failed: {failure.message}",)
+    return error
 
 
 def _take_over(config: Any, entrypoint: Any, arguments: list[str]) -> int | None:
