@@ -271,6 +271,7 @@ class Training:
         Raises:
             SystemExit: With code 0, after the save for a stop, because the code after the loop assumes that training
                 has finished. If the script has a handler for the signal that caused the stop, that runs instead.
+            KeyboardInterrupt: In its place, after the save for Ctrl-C.
 
         """
         if self.step == self._ended_step:
