@@ -18,7 +18,7 @@ from zrun.restart.models.byte_view import view_of
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
 from zrun.state.data.seeding import sample_seed
-from zrun.state.session.other_loaders import OtherLoaders
+from zrun.state.session.other_loaders import UnreadLoaders
 from zrun.state.session.run_seed import has_seed_from_entropy
 from zrun.state.tensors.rank_values import RANKS
 from zrun.state.tensors.reader import CheckpointReader
@@ -80,7 +80,7 @@ class Generators(rng.RngState):
             return
 
         self._seed_unseeded()
-        self._other_loaders = OtherLoaders(loader)
+        self._other_loaders = UnreadLoaders(loader)
 
         self._start_digests = _digests(self._own_states(rng.capture(), self._device_index()))
         """A digest of each generator at the loop's start."""

@@ -17,7 +17,7 @@ from zrun.state.loaders.saved_workers import is_running
 from zrun.watch.objects.global_states import preserve_states
 
 
-class OtherLoaders:
+class UnreadLoaders:
     """The loaders with persistent workers that exist but are unused at the loop's start, apart from `own`.
 
     One that the set-up has used, or that the loop creates for each evaluation, behaves the same after a restart.
