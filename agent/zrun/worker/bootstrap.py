@@ -204,7 +204,9 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
         rank.pollers.append(host.unless_launching(children.poll))
         rank.pollers.append(children.poll_wait)
     # After a restart, the extra arguments are the job's `restart.args`.
-    return [*arguments, *reveal_words(hooks.extra_arguments(), env.snapshot())]
+    guard = RestoreGuard("the arguments for a restart", rank.warn)
+    guard.is_restoring = rank.attempt > 1
+    return [*arguments, *reveal_words(guard.call(hooks.extra_arguments) or [], env.snapshot())]
 
 
 def _load(arguments: list[str]) -> Callable[[], None]:
