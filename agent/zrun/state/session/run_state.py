@@ -5,7 +5,7 @@ So the values are filled in twice: on entry from a preview of the checkpoint, an
 
 The script may hold one of its tensors in a variable, and change it in place, as in `counts += 1`. A restore must then
 fill that tensor. But the script's initial tensor may also be a constant that it uses elsewhere, and that a step has
-replaced in `run.state`. So a tensor of the script is filled only if the saved one had the same Assignment.
+replaced in `run.state`. So a tensor of the script is filled only if the saved one had the same TensorOrigin.
 """
 
 from collections import deque
@@ -22,7 +22,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.session.call_sites import CallSite, only_writes_state
 from zrun.state.session.checked_dict import CheckedDict
 from zrun.state.tensors.placement import HOST
-from zrun.state.tensors.small_tensors import Assignment, encode_with_tensors, origins, to_saved_device
+from zrun.state.tensors.small_tensors import TensorOrigin, encode_with_tensors, origins, to_saved_device
 from zrun.watch.objects.digests import is_dense
 from zrun.watch.rank.context import RankContext
 
@@ -76,7 +76,7 @@ class RunState:
             self._previewed_keys = list(progress.run_state)
             self._previewed = encode_with_tensors(progress.run_state, "run.state", HOST)
             previewed = self._copy(progress.run_state, partial(to_saved_device, model_device=model_device))
-            self._fill(self.values | previewed, Assignment.SETUP)
+            self._fill(self.values | previewed, TensorOrigin.SETUP)
 
     def copy(self) -> dict[str, Any]:
         """Return a deep copy of the values, for `assign`."""
@@ -84,7 +84,7 @@ class RunState:
 
     def assign(self, values: dict[str, Any]) -> None:
         """Replace the values, to undo the changes of code that has run a second time in a resumed epoch."""
-        self._fill(values, Assignment.PROLOGUE)
+        self._fill(values, TensorOrigin.PROLOGUE)
 
     def restore(self, progress: Progress | None, model_device: torch.device) -> None:
         """Replace the values by the restored ones, which already include what the script did before its loop.
@@ -101,19 +101,19 @@ class RunState:
             )
 
         if progress is not None:
-            self._fill(self._copy(restored, partial(to_saved_device, model_device=model_device)), Assignment.SETUP)
+            self._fill(self._copy(restored, partial(to_saved_device, model_device=model_device)), TensorOrigin.SETUP)
             progress.run_state = dict(self.values)  # it may be saved again at once, which must keep the devices
         else:
             # Any previewed values are those of a checkpoint that has not been loaded after all.
             for key in self._previewed_keys:
                 self.values.pop(key, None)
-            self._note_origin(Assignment.SETUP)
+            self._note_origin(TensorOrigin.SETUP)
 
     def prologue_ended(self) -> None:
         """Call before each epoch's first batch."""
-        self._note_origin(Assignment.PROLOGUE)
+        self._note_origin(TensorOrigin.PROLOGUE)
 
-    def _note_origin(self, origin: Assignment) -> None:
+    def _note_origin(self, origin: TensorOrigin) -> None:
         for tensor in _tensors_in(self.values):
             origins.setdefault(tensor, origin)
 
@@ -123,8 +123,8 @@ class RunState:
             self._own_tensors[tensor] = True
         return deepcopy(values, copies)
 
-    def _fill(self, values: dict[str, Any], repeated: Assignment) -> None:
-        """Replace the values, after the code of the `repeated` Assignment has run again."""
+    def _fill(self, values: dict[str, Any], repeated: TensorOrigin) -> None:
+        """Replace the values, after the code of the `repeated` TensorOrigin has run again."""
 
         def may_fill(target: torch.Tensor, source: torch.Tensor) -> bool:
             if not is_dense(target) or (target.shape, target.dtype) != (source.shape, source.dtype):
@@ -133,7 +133,7 @@ class RunState:
                 return False  # `copy_` refuses an expanded tensor
             if target in self._own_tensors:
                 return target.device == source.device
-            return origins.get(source) is repeated or origins.get(source) is origins.get(target) is Assignment.SETUP
+            return origins.get(source) is repeated or origins.get(source) is origins.get(target) is TensorOrigin.SETUP
 
         _assign(self.values, values, set(), may_fill)
 

@@ -1,6 +1,6 @@
 """Stores the tensors of `run.state` among a save's JSON values, so that a preview has them without a read of tensors.
 
-A tensor's *record* has its bytes, its kind of device and its Assignment. A rank may get another GPU after a restart, so the
+A tensor's *record* has its bytes, its kind of device and its origin. A rank may get another GPU after a restart, so the
 index is stored as an offset from the rank's *usual* device: that of the model, or else the current one.
 """
 
@@ -22,7 +22,7 @@ MAX_BYTES: Final = 64 << 10
 """Of one tensor. Each snapshot encodes it, and rank 0 collects the values of all ranks for a manifest."""
 
 
-class Assignment(Enum):
+class TensorOrigin(Enum):
     """When the script has put a tensor into `run.state`, if that was in code that runs again after a resume."""
 
     SETUP = "setup"
@@ -30,7 +30,7 @@ class Assignment(Enum):
 
 
 origins: Final[Any] = WeakIdKeyDictionary()
-"""The Assignment of each tensor that has one."""
+"""The TensorOrigin of each tensor that has one."""
 _records: Final[Any] = WeakIdKeyDictionary()
 """The record of each tensor that `decode_with_tensors` has returned."""
 
@@ -110,7 +110,7 @@ def to_saved_device(tensor: torch.Tensor, model_device: torch.device) -> torch.T
 
     copy = tensor.to(device, copy=True).requires_grad_(record["requires_grad"])
     if record["origin"] is not None:
-        origins[copy] = Assignment(record["origin"])
+        origins[copy] = TensorOrigin(record["origin"])
     return copy
 
 
