@@ -17,6 +17,7 @@ import traceback
 from functools import partial
 from typing import Final
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors import hook_frames
@@ -131,7 +132,8 @@ def _flush_files(rank: RankContext, error: BaseException) -> None:
     if rank.heartbeat is None:
         return  # there is no agent, and Python flushes them at exit
     rank.has_script_ended = True
-    recorder_of(rank).flush()  # the rank's metrics
+    with Guard("recording metrics", rank.warn):
+        recorder_of(rank).flush()
     # Memory may have run out, or the script's signal handler may raise. The report must still be sent.
     with contextlib.suppress(Exception):
         flush = _start_flush()

@@ -157,18 +157,20 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
             return record_origin(rank, error)
 
     phase, custom_phase = rank.phase()
-    origin = {
+    origin: dict[str, Any] = {
         "at": time.time(),
         "phase": custom_phase or phase.label,
-        **describe_step(rank),
         "reached": current_step,
         "batch": heartbeat.batch() if heartbeat else None,
         "collective": heartbeat.current_collective_name() if heartbeat else None,
         "device_step": rank.device_steps.last_finished_step if rank.device_steps else None,
         "boundary": rank.last_savable_step,  # the last step after which zrun could have saved
-        "data": rank.part(StepData).describe_batch(),
-        "epoch": rank.part(StepData).epoch_place(),
     }
+    # The error must be reported even if it lies in the code that knows these details.
+    with Guard("the description of an error's step", rank.warn):
+        origin |= describe_step(rank)
+        origin["data"] = rank.part(StepData).describe_batch()
+        origin["epoch"] = rank.part(StepData).epoch_place()
     try:
         setattr(root, _RAISED_IN, origin)
     except Exception:  # noqa: S110 - a user's exception class may reject attributes
@@ -192,8 +194,10 @@ def send(rank: RankContext, error: BaseException, *, final: bool) -> None:
     if rank.event_writer is None:
         return
     fields = {**record_origin(rank, error), **_describe_safely(error)}
-    measurements = rank.part(GpuMemoryHistory).measurements() | _gather_evidence(rank, exception_chain(error)[0])
-    measurements |= count_after_error(fields["message"] or "")
+    measurements = _gather_evidence(rank, exception_chain(error)[0])
+    with Guard("the measurement of the GPU after an error", rank.warn):
+        measurements |= rank.part(GpuMemoryHistory).measurements()
+        measurements |= count_after_error(fields["message"] or "")
     rank.note(RankEventKind.ERROR_REPORT, **fields, measurements=measurements, final=final)
     if final:
         rank.raise_flag(Flag.ERROR_REPORT)
