@@ -9,7 +9,7 @@ import pytest
 TESTS = """
 import os
 import pytest
-from zrun.watch.guard import Guard
+from zrun.core.guard import Guard
 from zrun.watch.rank.context import current_rank
 
 def disable(warn):

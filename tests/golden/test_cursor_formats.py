@@ -9,13 +9,13 @@ from tests.state.cursor.conftest import risks, said
 from tests.state.cursor.loops import Rows, attempt, undisturbed
 from tests.support.state.datasets import Augmented, Endless, OwnCursor, loader_of
 
+from zrun.core.guard import Guard
 from zrun.integrations.lightning.data_position import DataPosition
 from zrun.state.data.passes import EpochPlan
 from zrun.state.data.seeding import GlobalSeeds
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.marks import packing
 from zrun.state.session.stream_pass import StreamPass
-from zrun.watch.guard import Guard
 
 __all__ = ["risks", "said"]
 

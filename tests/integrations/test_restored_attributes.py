@@ -22,12 +22,12 @@ from tests.support.state.attributes import Callback, follow, restore
 from tests.support.state.engine import risks, stored
 from torch import nn
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.settings import RankSettings
 from zrun.restart import sources
 from zrun.state.attributes import clocks
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.attributes.attributes import Attributes
-from zrun.watch.guard import Guard
 from zrun.watch.rank import context
 
 __all__ = ["risks"]

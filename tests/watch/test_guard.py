@@ -5,8 +5,8 @@ import signal
 import pytest
 
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.guard import Guard
 from zrun.core.ipc.settings import RankSettings
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 

@@ -34,13 +34,13 @@ from zrun.capture.saving.nest_search import MAX_SEARCHED_STEPS, NestSearch
 from zrun.capture.script.nest import Nest
 from zrun.capture.script.passes import Passes
 from zrun.capture.script.tracer import Feeders, Tracer
+from zrun.core.guard import Guard, summarize
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import acquire
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import ddp_buckets
 from zrun.state.resume.state_sequence import StateSequence
-from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank import consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of

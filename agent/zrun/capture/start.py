@@ -30,11 +30,11 @@ from zrun.capture.saving.logs import Logs
 from zrun.capture.script import frames
 from zrun.capture.script.nest import Nest
 from zrun.core import env
+from zrun.core.guard import Guard, summarize
 from zrun.core.hooks import patches
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import hooks, restart_args
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.watch.guard import Guard, summarize
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of

@@ -14,9 +14,9 @@ import torch
 
 from zrun.core.batches.batch_id import any_batch_at, is_ordinal_id
 from zrun.core.errors import ZrunError
+from zrun.core.guard import Guard
 from zrun.core.hooks.layers import Layer
 from zrun.watch.errors import report
-from zrun.watch.guard import Guard
 from zrun.watch.objects.devices import synchronize
 from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import RankContext

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.layers import Layer, layers_in_use
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.integrations.logged import LoggedValues
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.program import ProgramSteps
 

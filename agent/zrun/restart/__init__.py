@@ -50,7 +50,7 @@ def install(rank: "RankContext") -> None:
 
 
 def _arm_drill(rank: "RankContext", _torch: ModuleType) -> None:
-    from zrun.watch.guard import Guard
+    from zrun.core.guard import Guard
 
     if rank.heartbeat is not None:  # not in a forked child
         with Guard("fault injection", rank.warn):

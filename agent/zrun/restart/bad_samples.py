@@ -13,11 +13,11 @@ from collections.abc import Callable
 from typing import Any
 
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
+from zrun.core.guard import Guard
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.restart.substitutes import choose_substitute
 from zrun.watch.errors import samples, worker_deaths
-from zrun.watch.guard import Guard
 from zrun.watch.pytorch.dataset_names import innermost_index
 from zrun.watch.pytorch.dead_workers import DeadWorkers, DescribeRead
 from zrun.watch.pytorch.loader_roles import LoaderRole, LoaderRoles

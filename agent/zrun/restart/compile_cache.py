@@ -15,11 +15,11 @@ from typing import Any
 import torch
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.trust import open_own
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _DIGEST_BYTES = hashlib.sha256().digest_size

@@ -15,9 +15,9 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import BadLossError
+from zrun.core.guard import Guard
 from zrun.formats.metrics.losses import LOSS
 from zrun.restart.verify import digests, live_objects
-from zrun.watch.guard import Guard
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of

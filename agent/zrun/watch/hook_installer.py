@@ -11,11 +11,11 @@ from functools import partial
 from types import ModuleType
 from typing import Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo, patches
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.table import FEATURES, Feature
 from zrun.core.ipc.heartbeat import Flag
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.process.library_versions import adapt_to_torch, warn_if_untested
 from zrun.watch.rank.attendance import Attendance

@@ -7,10 +7,10 @@ from functools import partial
 from pathlib import Path
 from types import ModuleType
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.watch.collectives.flight_recorder import FlightDump
 from zrun.watch.errors.watcher import Watcher
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.process.termination import Termination
 from zrun.watch.rank import stack_dumps

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from zrun.core import env
-from zrun.core.guard import RestoreGuard
+from zrun.core.guard import Guard, RestoreGuard
 from zrun.core.hooks.layers import Layer, layers_in_use
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
@@ -24,7 +24,6 @@ from zrun.core.strings.secret_references import reveal_variables, reveal_words
 from zrun.formats.logs.spools import inlet_path, spool_path
 from zrun.watch import hook_installer
 from zrun.watch.errors import report as errors_report
-from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules
 from zrun.watch.process.script_children import ScriptChildren
 from zrun.watch.rank.context import RankContext, arm

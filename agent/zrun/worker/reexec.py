@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.heartbeat import Flag
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _SPECIAL_OPTION: Final = re.compile(r"-[^cmEIWX]*(?P<option>[cmEIWX])(?P<value>.*)", re.DOTALL)

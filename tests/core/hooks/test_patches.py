@@ -11,11 +11,11 @@ from types import ModuleType
 import pytest
 
 from zrun.core.errors import UsageError
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.hooks.parameters import PARAMETERS, has_parameters
 from zrun.core.hooks.table import FEATURES, Feature, Hook, names
 from zrun.core.ipc.settings import RankSettings
-from zrun.watch.guard import Guard
 from zrun.watch.hook_installer import install_feature
 from zrun.watch.rank.context import RankContext
 

@@ -9,10 +9,10 @@ import torch
 from tests.support.state.engine import prefetched, stored
 from torch.utils.data import IterableDataset, get_worker_info
 
+from zrun.core.guard import Guard
 from zrun.state.components import rng
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
-from zrun.watch.guard import Guard
 
 loads = multiprocessing.Value("i", 0)
 """The samples that the last attempt and its workers have loaded."""

@@ -10,9 +10,9 @@ from tests.state.cursor.loops import attempt, interrupted, undisturbed
 from tests.support.state.datasets import OwnCursor, Twenty
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset, Subset
 
+from zrun.core.guard import Guard
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of
 

@@ -15,12 +15,12 @@ from tests.support.state.engine import prefetched, risks, stored
 from tests.worker.hooked import install
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, get_worker_info
 
+from zrun.core.guard import Guard
 from zrun.state.components import rng
 from zrun.state.data import worker_generators
 from zrun.state.loaders import worker_pools
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import StepSource, training_of
 

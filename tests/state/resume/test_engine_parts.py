@@ -9,13 +9,13 @@ import torch
 from tests.support.state.engine import prefetched, risks, stored
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.settings import RankSettings
 from zrun.state.components import rng
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
 from zrun.state.resume.cache_settings import with_cache_defaults
 from zrun.state.resume.managed_state import ManagedTraining
-from zrun.watch.guard import Guard
 from zrun.watch.rank import context
 
 __all__ = ["risks"]

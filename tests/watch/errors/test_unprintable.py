@@ -6,8 +6,8 @@ import pytest
 
 from zrun.core.diagnosis.outage import Outage
 from zrun.core.errors import describe_error
+from zrun.core.guard import Guard
 from zrun.watch.errors import failed_writes, outages
-from zrun.watch.guard import Guard
 
 
 class ShardError(Exception):

@@ -6,9 +6,9 @@ from tests.support.watch.steps import rank
 from tests.worker.hooked import install
 from torch.utils.data import DataLoader, dataloader
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import FEATURES
-from zrun.watch.guard import Guard
 from zrun.watch.steps import reads
 from zrun.watch.steps.read_listener import ReadListener
 

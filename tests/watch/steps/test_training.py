@@ -5,12 +5,12 @@ from itertools import pairwise
 
 import pytest
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, StopKind, create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.framework import framework_steps_of
 from zrun.watch.steps.saver import Saver, SaveStatus

@@ -18,10 +18,10 @@ from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError, message_of
+from zrun.core.guard import summarize
 from zrun.core.ipc.heartbeat import Flag
 from zrun.restart.script_saves import hooks
 from zrun.watch.errors import report
-from zrun.watch.guard import summarize
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.watch.steps.training import training_of

@@ -27,13 +27,13 @@ from zrun.capture.script.frames import Scope
 from zrun.capture.script.nest import Nest
 from zrun.core import env
 from zrun.core.errors import CheckpointError
+from zrun.core.guard import Guard
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.state.components import ddp_buckets
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.resume.state_sequence import StateSequence, Use
 from zrun.state.saves.disk_policy import DiskPolicy
-from zrun.watch.guard import Guard
 from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of

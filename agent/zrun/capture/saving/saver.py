@@ -10,6 +10,7 @@ from collections.abc import Callable
 from zrun.capture.refusal import RefusalError
 from zrun.capture.saving.loop_state import LoopState
 from zrun.capture.saving.script_saves import ScriptSaves
+from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.restart.saves.cadence import EverySeconds
 from zrun.restart.script_saves.tracker import Tracker
@@ -19,7 +20,6 @@ from zrun.state.components.train_state import TrainState
 from zrun.state.memory.account import time_to_earn
 from zrun.state.resume.state_sequence import StateSequence, Use
 from zrun.state.saves.disk_policy import DiskPolicy
-from zrun.watch.guard import Guard
 from zrun.watch.rank import script_handlers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.saver import Saver, SaveStatus

@@ -17,11 +17,11 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import acquire
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.file_events import FileEvent, Operation
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _installed: "list[ScriptLogs]" = []

@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
+from zrun.core.guard import Guard
 from zrun.state.components import rng
 from zrun.state.loaders import resampling
 from zrun.state.loaders.epoch_order import RewoundOrder
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
-from zrun.watch.guard import Guard
 
 _RECORDED_READS: Final = 2
 """An EpochReader saves the random generators' states from before each of its last two reads, and replays them.

@@ -26,10 +26,10 @@ from zrun.capture.script.loader_settings import premises_of, restore_stream_inte
 from zrun.capture.script.loop_pass import LoopPass, StandIns
 from zrun.capture.script.pass_replay import PassReader, replay_pass
 from zrun.core.errors import message_of
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.state.components import rng
 from zrun.state.loaders.loader_workers import OtherLoaders
-from zrun.watch.guard import Guard
 from zrun.watch.objects.global_states import GlobalStates, current_states
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps import reads

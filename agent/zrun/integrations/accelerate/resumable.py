@@ -17,11 +17,11 @@ import torch
 
 from zrun.core.errors import UsageError
 from zrun.core.field_effects import Script
+from zrun.core.guard import Guard
 from zrun.integrations.accelerate.step_folders import StepFolders
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.state.data.loader_parts import length_of
 from zrun.state.resume.sealed_checkpoints import SealedCheckpoints, ddp_of
-from zrun.watch.guard import Guard
 from zrun.watch.steps.framework import FrameworkSteps, framework_steps_of
 from zrun.worker.startup import seeds
 

@@ -20,6 +20,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.patches import is_on
 from zrun.integrations.hf import checkpoints
@@ -35,7 +36,6 @@ from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.resume.source import ResumeSource, await_set_ups, choose_source, find_samples
 from zrun.restart.verify.verification import verifier_of
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 
 if TYPE_CHECKING:

@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.integrations.lightning import checkpoints, moved_folder
 from zrun.restart.models.module import index_module
@@ -34,7 +35,6 @@ from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.model_changes import ModelChanges
 from zrun.restart.resume.source import choose_source
 from zrun.restart.script_saves.extra_saves import is_remote
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches, acquire, warn_once
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 
 if TYPE_CHECKING:

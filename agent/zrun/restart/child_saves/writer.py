@@ -15,6 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
 from zrun.formats.script_saves import file_types, kept_files
@@ -27,7 +28,6 @@ from zrun.restart.child_saves.preservation import ChildPreserver
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.contents import Trained, contents_of
 from zrun.restart.script_saves.file_events import Operation, event_of, real_path
-from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
 from zrun.watch.steps.training import training_of
 

@@ -20,13 +20,13 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.ipc.injected_faults import UNTRAINED, Drill
 from zrun.core.lenient_json import parse_objects
 from zrun.formats.step_records import Part, StepRecord, StepWriter
 from zrun.restart.drill.updates import StepUpdates
 from zrun.restart.drill.weights import AllWeights, ModelDigest, digest_parameters
 from zrun.restart.models.byte_view import on_cpu, view_of
-from zrun.watch.guard import Guard
 from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import OptimizerSteps, is_capturing, optimizer_steps_of

@@ -20,10 +20,10 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.restart.loader_signals import shield
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _SHIELDS: Final = {

@@ -14,10 +14,10 @@ from zrun.core import env
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import message_of
+from zrun.core.guard import summarize
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.options.trial import NOT_THE_SCRIPTS_FAULT
-from zrun.watch.guard import summarize
 
 _EVENT: Final = "load-failed"
 

@@ -15,13 +15,13 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.guard import summarize
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.states import FaultClass
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.options.trial import NOT_THE_SCRIPTS_FAULT
 from zrun.watch.errors.outages import find_outage_of
-from zrun.watch.guard import summarize
 
 _RESTORED: Final = "state-restored"
 _RAISED: Final = "training-raised"

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from zrun.core.guard import Guard
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart import sources
 from zrun.restart.fixed_size import SizeTerms
@@ -31,7 +32,6 @@ from zrun.restart.script_saves.announcements.judge import FrameworkTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.script_handlers import script_owns_exit
 

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Phase
 from zrun.restart import sources
 from zrun.restart.resume import chooser
@@ -20,7 +21,6 @@ from zrun.restart.resume.identity import TrainingIdentity
 from zrun.restart.script_saves import staging
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.watch.errors.phases import in_phase
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 

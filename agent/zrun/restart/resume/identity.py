@@ -12,13 +12,13 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from zrun.core.compat import StrEnum
+from zrun.core.guard import Guard
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume import call_history, call_matching
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.resume.catalog import Catalog
 from zrun.restart.resume.run_check import RunCheck
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _begun_ids: WeakKeyDictionary[Tracker, set[str]] = WeakKeyDictionary()

@@ -15,13 +15,13 @@ import torch.distributed as dist
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError, UnreadableError
+from zrun.core.guard import Guard
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume import chooser
 from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.script_saves.earlier_output import retries
-from zrun.watch.guard import Guard
 from zrun.watch.rank.attendance import Attendance
 from zrun.watch.rank.context import current_rank
 

@@ -18,6 +18,7 @@ from typing import Final
 
 import torch.distributed as dist
 
+from zrun.core.guard import Guard, summarize
 from zrun.core.host.file_system import free_bytes
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
@@ -35,7 +36,6 @@ from zrun.restart.saves.save_adapter import SaveAdapter
 from zrun.restart.saves.save_interval import RISK_LIMIT_S, choose_interval
 from zrun.restart.script_saves.announcements.message import announce
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
-from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank import consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.saver import Saver, SaveStatus

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.errors import UnreadableError
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
@@ -27,7 +28,6 @@ from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.resume import Reload
 from zrun.watch.errors import failed_writes
 from zrun.watch.errors.report import exit_code_of
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of

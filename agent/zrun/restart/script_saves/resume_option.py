@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.handover import Handover, Option
@@ -28,7 +29,6 @@ from zrun.restart.script_saves.options.recognition import (
     starting_point,
 )
 from zrun.restart.script_saves.options.values import suggest_arguments, values_for
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _ANY_CHECKPOINT: Final = Checkpoint(attempt=1, step=1, path="path", folder="folder", file="file", number=1)

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+from zrun.core.guard import Guard
 from zrun.watch.errors import failed_writes
 from zrun.watch.errors.failed_writes import FailedWrite, nearest_existing
 from zrun.watch.errors.outages import with_causes
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 
 _T = TypeVar("_T")

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
@@ -29,7 +30,6 @@ from zrun.restart.script_saves.recording.uncounted_saves import UncountedSaves
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
 from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.restart.verify.verification import verifier_of
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import training_of

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.storage_thread import StorageThread
@@ -21,7 +22,6 @@ from zrun.restart.set_up_files.history import EarlierStarts
 from zrun.restart.set_up_files.stale_reads import StaleReads
 from zrun.restart.set_up_files.waiting import Waiter, first_rank_on_node
 from zrun.watch.errors import report
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 

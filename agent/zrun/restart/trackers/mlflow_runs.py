@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.restart.trackers.run_ids import RunIds, run_key
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 

@@ -9,10 +9,10 @@ from types import ModuleType
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder
 from zrun.restart.trackers.run_ids import RunIds, trackers_dir
-from zrun.watch.guard import Guard
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of

@@ -9,6 +9,7 @@ difference is reported as a risk. What cannot be compared counts neither as equa
 
 from typing import NamedTuple
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify import optimizer_state
@@ -17,7 +18,6 @@ from zrun.restart.verify.references import Reference, References
 from zrun.restart.verify.results import Agreed, FoundRisk, Risk, fail_resume, hint_for, report_all
 from zrun.restart.verify.resume import Resume
 from zrun.restart.verify.weights import Weights, describe
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 

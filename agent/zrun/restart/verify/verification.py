@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import optimizer_steps
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify.checkpoint_check import CheckpointCheck, Match
@@ -28,7 +29,6 @@ from zrun.restart.verify.save_recorder import ReferenceRecorder
 from zrun.restart.verify.step_checks import StepChecks
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.weights import Weights
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of

@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 
+from zrun.core.guard import Guard
 from zrun.state.attributes.attributes import Attributes
 from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data.walker import Found
-from zrun.watch.guard import Guard
 
 
 class LoadedAttributes:

@@ -12,8 +12,8 @@ from typing import Any, Final
 import torch
 from torch import nn
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
-from zrun.watch.guard import Guard
 from zrun.watch.objects.digests import is_dense, leaves, sample_of, sampled_digest
 
 _HOOK_ID: Final = -1

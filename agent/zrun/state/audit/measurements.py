@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from zrun.core.diagnosis.risks import ONLY_REPORTED
+from zrun.core.guard import Guard
 from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify.loop_measures import measure_grad_scaler
@@ -22,7 +23,6 @@ from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.inputs import Inputs
 from zrun.state.audit.session_steps import BACKWARD_LOSSES, SessionSteps
 from zrun.state.components.train_state import TrainState
-from zrun.watch.guard import Guard
 from zrun.watch.objects.digests import sampled_digest
 from zrun.watch.pytorch.backward_loss import listen_for_losses
 from zrun.watch.rank.context import RankContext

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from zrun.core.errors import CheckpointError
+from zrun.core.guard import Guard
 from zrun.restart.models.byte_view import dense, dtype_name
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.restart.verify.verification import verifier_of
@@ -26,7 +27,6 @@ from zrun.state.audit.variables.audit import VariableAudit
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.loader import Loader
 from zrun.state.tensors import small_tensors
-from zrun.watch.guard import Guard
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 

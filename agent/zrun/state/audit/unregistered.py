@@ -8,6 +8,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
 from zrun.core.hooks.table import AFTER_STEP
 from zrun.restart.models.nested_optimizers import with_nested
@@ -15,7 +16,6 @@ from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.state.audit.usage import usage_of
 from zrun.state.components.optimizer import get_groups
 from zrun.state.components.train_state import TrainState
-from zrun.watch.guard import Guard
 
 
 class Unregistered:

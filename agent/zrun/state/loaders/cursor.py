@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
 from zrun.core.strings.formatting import format_duration
 from zrun.restart.verify.results import Risk
@@ -24,7 +25,6 @@ from zrun.state.loaders.loader_seek import Reading
 from zrun.state.loaders.loader_workers import base_of
 from zrun.state.loaders.outcome import Quality, SeekOutcome, combine, keeps_seek
 from zrun.state.loaders.sources import is_stream
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of
 

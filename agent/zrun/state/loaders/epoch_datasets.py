@@ -8,10 +8,10 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from zrun.core.guard import Guard
 from zrun.core.strings.formatting import format_list
 from zrun.restart.verify.results import Risk
 from zrun.state.marks.dataset_attributes import Changes, DatasetAttributes, pack
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import current_rank
 
 

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.state.loaders import dispatch
 from zrun.state.loaders.process_source import InProcess
@@ -15,7 +16,6 @@ from zrun.state.loaders.sources import Source
 from zrun.state.loaders.worker_pools import get_follower
 from zrun.state.marks import packing
 from zrun.state.marks.track import Mark, Track
-from zrun.watch.guard import Guard
 from zrun.watch.objects.digests import host_digest
 from zrun.watch.pytorch.batch_names import last_digest
 from zrun.watch.rank.context import current_rank

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from zrun.core.diagnosis.script_errors import is_for_script
+from zrun.core.guard import summarize
 from zrun.core.hooks.patches import Patches
 from zrun.state.data import worker_generators
 from zrun.state.loaders import dispatch
@@ -17,7 +18,6 @@ from zrun.state.loaders.loader_cursor import LoaderCursor
 from zrun.state.loaders.outcome import Quality, SeekOutcome
 from zrun.state.loaders.progress import RereadProgress, rereading
 from zrun.state.marks.track import Mark
-from zrun.watch.guard import summarize
 from zrun.watch.objects.digests import host_digest
 from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import current_rank

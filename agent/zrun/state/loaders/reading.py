@@ -18,6 +18,7 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
+from zrun.core.guard import Guard
 from zrun.restart.verify.results import Agreed
 from zrun.state.loaders import last_batch, resampling
 from zrun.state.loaders.batch_seeding import get_seeder
@@ -37,7 +38,6 @@ from zrun.state.loaders.own_generators import (
 from zrun.state.loaders.progress import RereadProgress, rereading
 from zrun.state.loaders.saved_epoch import SavedEpoch, relabel_samplers, relabel_streams
 from zrun.state.loaders.sources import is_stream
-from zrun.watch.guard import Guard
 from zrun.watch.objects import digests
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of

@@ -17,13 +17,13 @@ from typing import Any, Final
 
 import torch.multiprocessing
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
 from zrun.state.loaders import worker_reports
 from zrun.state.loaders.pool import Followed, Pool
 from zrun.state.loaders.pool_rng import PoolRngState
 from zrun.state.loaders.worker_reports import Setup
 from zrun.state.marks.in_worker import SeekingInit
-from zrun.watch.guard import Guard
 from zrun.watch.objects.global_states import preserve_states
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps import reads

@@ -17,11 +17,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from zrun.core.diagnosis.script_errors import is_for_script
 from zrun.core.errors import CheckpointError
+from zrun.core.guard import summarize
 from zrun.state.data import worker_generators
 from zrun.state.data.sampler_state import has_state_dict, inner_streams
 from zrun.state.data.worker_generators import State, States
 from zrun.state.marks import packing
-from zrun.watch.guard import summarize
 from zrun.watch.objects.digests import SCALARS
 from zrun.watch.objects.global_states import preserve_states
 

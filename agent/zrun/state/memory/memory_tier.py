@@ -28,6 +28,7 @@ import torch
 
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import CheckpointError
+from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Phase, RankMemory
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
@@ -49,7 +50,6 @@ from zrun.state.tensors import allowance
 from zrun.state.tensors.staging import copy_threads, staging_limit
 from zrun.watch.device.threads import start_thread
 from zrun.watch.errors.phases import in_phase
-from zrun.watch.guard import Guard
 from zrun.watch.objects import devices
 from zrun.watch.rank.context import RankContext
 

@@ -8,12 +8,12 @@ from typing import Any, Final
 import torch
 
 from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches, acquire, switch_off
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.components.train_state import TrainState
 from zrun.state.snapshot.save import Overlap
 from zrun.state.tensors.side_copy import SideStream
-from zrun.watch.guard import Guard
 
 _FEATURE: Final = "snapshot-overlap"
 _SAMPLES: Final = 9

@@ -12,11 +12,11 @@ from typing import Final
 import torch
 
 from zrun.core.errors import CheckpointError
+from zrun.core.guard import Guard
 from zrun.state.memory.cadence import time_to_pin
 from zrun.state.memory.measurements import SlotState
 from zrun.state.snapshot.slot import Slot
 from zrun.watch.device.threads import start_thread
-from zrun.watch.guard import Guard
 
 _BRIEF_S: Final = 0.25
 _EXIT_WAIT_S: Final = 10.0

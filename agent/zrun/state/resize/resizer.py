@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
+from zrun.core.guard import Guard
 from zrun.restart.verify.results import Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.resize import arithmetic, dealing, rotation
 from zrun.state.resize.arithmetic import Batching, SamplePosition
 from zrun.state.resize.schedules import LambdaSchedule, Lead, Schedule
 from zrun.state.resize.stepped_schedule import SteppedSchedule
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 

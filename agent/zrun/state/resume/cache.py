@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.guard import Guard, summarize
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_size
@@ -27,7 +28,6 @@ from zrun.state.resume.cache_contents import DELETED, REQUESTED, WRITTEN, CacheC
 from zrun.state.resume.cache_settings import sets_interval, sets_retention
 from zrun.state.resume.full_disk import FullDisk
 from zrun.state.saves.state_saver import StateSaver
-from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.steps.training import training_of

@@ -7,6 +7,7 @@ kept in the ledger.
 from collections.abc import Sequence
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import pruning
@@ -14,7 +15,6 @@ from zrun.formats.checkpoint.deletion import Occasion, Successor
 from zrun.formats.checkpoint.directory import CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import ProtectedSteps, RetentionPolicy, apply_policy
 from zrun.restart.script_saves import hooks
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 # The events in the ledger

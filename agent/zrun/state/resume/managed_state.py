@@ -25,6 +25,7 @@ from zrun.core import env
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
 from zrun.core.errors import CheckpointError, UnreadableError, ZrunError, describe_error
+from zrun.core.guard import Guard, summarize
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
@@ -48,7 +49,6 @@ from zrun.state.resume.training_errors import TrainingErrors
 from zrun.state.saves.disk_policy import DiskPolicy
 from zrun.state.tensors.reader import FrozenMissingError
 from zrun.watch.errors.phases import in_phase
-from zrun.watch.guard import Guard, summarize
 from zrun.watch.rank import consensus, script_handlers
 from zrun.watch.rank.attendance import Attendance
 from zrun.watch.rank.context import current_rank

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zrun.core.errors import CheckpointError, UnreadableError
+from zrun.core.guard import Guard
 from zrun.core.storage import reads
 from zrun.restart.resume import rank_files
 from zrun.restart.resume.chooser import Selection
 from zrun.restart.resume.model_changes import NOT_RESTORED, ModelChanges
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 

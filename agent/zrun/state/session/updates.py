@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from zrun.core.errors import UsageError
+from zrun.core.guard import Guard
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches, acquire, is_on
 from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
@@ -16,7 +17,6 @@ from zrun.restart.models.nested_optimizers import local_optimizer, with_nested
 from zrun.restart.verify.results import Risk
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
-from zrun.watch.guard import Guard
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 

@@ -21,12 +21,12 @@ import torch
 
 from zrun.core import env
 from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.watch.collectives import recorder
 from zrun.watch.collectives.wait_hooks import WaitHooks
 from zrun.watch.collectives.wait_sample import WaitSample
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 EVERY_STEPS: Final = 11

@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.watch.guard import Guard
+from zrun.core.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _TOO_LARGE: Final = 32 << 20

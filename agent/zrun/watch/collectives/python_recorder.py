@@ -20,6 +20,7 @@ import torch
 from torch import library as operators_of_torch
 
 from zrun.core.diagnosis.script_errors import calls_script
+from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.group_position import POINT_TO_POINT
@@ -28,7 +29,6 @@ from zrun.watch.collectives.operator_arguments import OperatorSignature, acceler
 from zrun.watch.collectives.operators import OPERATORS
 from zrun.watch.collectives.pending import PendingCollective, never_reports_completion
 from zrun.watch.device.markers import Markers
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 

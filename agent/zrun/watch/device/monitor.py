@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import torch
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import is_on
 from zrun.core.ipc.device_status import DeviceStatus
 from zrun.core.ipc.heartbeat import Flag
@@ -19,7 +20,6 @@ from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.watch.device.abort import abort_communicators
 from zrun.watch.device.markers import Markers
 from zrun.watch.device.threads import start_thread
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _INTERVAL_S: Final = 0.25

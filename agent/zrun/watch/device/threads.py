@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import torch
 
-from zrun.watch.guard import Guard
+from zrun.core.guard import Guard
 from zrun.watch.objects.devices import bind_thread
 
 

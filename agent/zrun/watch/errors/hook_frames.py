@@ -9,8 +9,8 @@ from itertools import pairwise
 from types import CodeType, TracebackType
 from typing import Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo
-from zrun.watch.guard import Guard
 
 _HOOK_ENTRIES: Final = (
     dynamo.wrap(print, print).__code__,

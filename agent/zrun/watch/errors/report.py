@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.diagnosis.measurements import Measurements
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
 from zrun.core.host.warning_signals import WARNINGS
@@ -35,7 +36,6 @@ from zrun.watch.errors import exit_condition, own_exit, remote, samples
 from zrun.watch.errors.description import describe_chain, describe_dead_worker, type_name
 from zrun.watch.errors.interruptions import UninterruptedCall, retry_if_interrupted
 from zrun.watch.errors.step_of_error import describe_step
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.rank.loader_passes import LoaderPasses
 from zrun.watch.rank.script_handlers import scripts_handler

@@ -14,12 +14,12 @@ from types import CodeType
 from typing import Final
 
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.guard import Guard
 from zrun.core.ipc.debugger import DEBUGGER_PHASE
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors import report, unwinding
 from zrun.watch.errors.unwinding import Outcome
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.signal_pipe import SignalPipe
 from zrun.watch.rank.stack_dumps import DUMP_SIGNAL, StackDumper

@@ -3,9 +3,9 @@
 import signal
 import threading
 
+from zrun.core.guard import Guard
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.procfs import Proc
-from zrun.watch.guard import Guard
 from zrun.watch.process.script_children import added_ranks, living_workers, trains_itself
 from zrun.watch.process.trainer_search import search_trainers
 from zrun.watch.rank.context import RankContext

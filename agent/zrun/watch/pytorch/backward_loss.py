@@ -14,12 +14,12 @@ import torch
 
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.errors import message_of
+from zrun.core.guard import Guard
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.metrics.losses import BACKWARD_LOSS
-from zrun.watch.guard import Guard
 from zrun.watch.pytorch.loss_scaling import LossScaling, is_loss
 from zrun.watch.pytorch.loss_sums import LossSums
 from zrun.watch.rank.context import RankContext

@@ -7,9 +7,9 @@ layer is ignored. An optimizer step or a framework's own event overrides the pha
 from functools import partial
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.watch.guard import Guard
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import OptimizerSteps, optimizer_steps_of

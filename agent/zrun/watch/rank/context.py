@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.diagnosis.risks import ONLY_REPORTED, ResumeRiskError
+from zrun.core.guard import Guard
 from zrun.core.host.private_files import open_append
 from zrun.core.ipc import meetings
 from zrun.core.ipc.command_folder import CommandFolder
@@ -36,7 +37,6 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.core.ipc.time_account import Part
 from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.markers import encode_marker
-from zrun.watch.guard import Guard
 from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.observers import BatchObserver, DeviceProgress, StepProfiler, StepTracer, TrainingProgress
 

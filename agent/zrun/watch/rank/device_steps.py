@@ -13,8 +13,8 @@ from typing import Any, Final
 import torch
 
 from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import is_on
-from zrun.watch.guard import Guard
 from zrun.watch.objects.devices import record_event, synchronize
 from zrun.watch.objects.wrappers import as_object_list
 

@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.ipc.events import RankEventWriter
 from zrun.core.ipc.heartbeat import METRICS_MAX
 from zrun.core.strings.text import escape_surrogates
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.records import Record, to_value
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.loss_watch import LossWatch
 

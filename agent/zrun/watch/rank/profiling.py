@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
 from zrun.core.ipc import profiles
 from zrun.core.ipc.heartbeat import Phase
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 LONGEST_S: Final = 60.0

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _FEATURE: Final = "script-seed"

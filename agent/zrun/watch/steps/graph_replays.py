@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import torch
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import optimizer_steps
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import BEFORE_STEP
-from zrun.watch.guard import Guard
 from zrun.watch.objects.devices import is_capturing
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of

@@ -15,11 +15,11 @@ import weakref
 from collections.abc import Iterator
 from typing import Any, Final, Protocol
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import AFTER_STEP, BEFORE_STEP
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import AFTER_TRAINING, Phase
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.step_data import StepData
 from zrun.watch.steps.training import StepSource, training_of

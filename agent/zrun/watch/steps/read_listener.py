@@ -19,8 +19,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.dynamo import Observation
-from zrun.watch.guard import Guard
 
 
 class OwnRequests(list[Any]):

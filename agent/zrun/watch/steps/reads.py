@@ -18,10 +18,10 @@ from typing import Any, Final
 import torch
 from torch.utils.data import IterableDataset
 
+from zrun.core.guard import Guard
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Phase
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.read_listener import ORDER, OwnRequests, PassRecord, ReadListener
 from zrun.watch.steps.training import Training, training_of

@@ -9,11 +9,11 @@ import traceback
 from collections import Counter
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo
 from zrun.core.ipc.time_account import SEES_READS, LoaderInfo, Part
 from zrun.core.ipc.time_keeper import TimeKeeper
 from zrun.watch.errors.locations import user_line
-from zrun.watch.guard import Guard
 from zrun.watch.timing.device_idle import IdleTimer, find_idle_timer
 
 _SAMPLE_EVERY_S: Final = 0.25

@@ -9,9 +9,9 @@ from types import ModuleType
 from typing import Any
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.ipc.command_folder import Nodes
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.worker.command.description import CommandDescription

@@ -23,11 +23,11 @@ from typing import Any
 
 from zrun.core import env
 from zrun.core.command import injection, processes
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.ipc.command_folder import OUTCOME_FILE, CommandContext, CommandFolder
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.errors.report import exit_code_of, is_own_exit
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.worker import reexec
 from zrun.worker.command import launchers, stand_in

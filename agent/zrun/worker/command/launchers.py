@@ -23,11 +23,11 @@ from functools import partial
 from pathlib import Path
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.core.host import procfs
 from zrun.core.ipc.command_folder import CommandFolder, Launch
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.command import task_folders
 from zrun.worker.command.launcher_hooks import accelerate, deepspeed, lightning, script_start, srun, torchrun

@@ -14,8 +14,8 @@ from typing import Any
 from zrun.core import env
 from zrun.core.command import injection
 from zrun.core.command.launcher_words import starts_launcher
+from zrun.core.guard import Guard
 from zrun.core.ipc.command_folder import CommandFolder
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.worker.command.description import CommandDescription, trains_itself
 from zrun.worker.startup import own_group

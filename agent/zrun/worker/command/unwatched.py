@@ -10,13 +10,13 @@ from types import ModuleType
 from typing import Final
 
 from zrun.core.command.processes import has_loaded_torch
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import AFTER_STEP, FEATURES
 from zrun.core.host import procfs
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import has_spawned_group
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 
 _FEATURE: Final = "shell-lines"

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind, RankEventWriter, admission_path, has_spawned_group
 from zrun.core.ipc.heartbeat import wake_path
-from zrun.watch.guard import Guard
 
 _guard: Final = Guard("the report of the workers' exits", partial(patches.warn_once, "worker-exits"))
 

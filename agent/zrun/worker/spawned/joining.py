@@ -18,11 +18,11 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import FEATURES
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.spawned import exits
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import is_on
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.history import CONCURRENT_GROUPS
 from zrun.formats.script_saves.ledger import Entry
-from zrun.watch.guard import Guard
 
 if TYPE_CHECKING:
     from zrun.restart.script_saves.tracker import Tracker

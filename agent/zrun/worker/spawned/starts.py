@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host import procfs
-from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules, script_children
 from zrun.watch.process.script_children import Worker
 from zrun.watch.rank.context import RankContext

@@ -23,12 +23,12 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
 from zrun.core.host.private_files import write_text
 from zrun.core.host.trust import read_own
 from zrun.core.ipc.rank_secrets import declared_secrets
 from zrun.core.strings.redact import Redactor
-from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
 

@@ -13,8 +13,8 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import ZrunError
+from zrun.core.guard import Guard
 from zrun.core.hooks import patches
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 

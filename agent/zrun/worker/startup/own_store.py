@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.ports import is_free
-from zrun.watch.guard import Guard
 from zrun.watch.process import script_children
 from zrun.watch.rank.context import RankContext
 from zrun.worker.startup import launcher_variables

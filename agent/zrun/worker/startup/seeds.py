@@ -23,13 +23,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.core.task_files import join_records
 from zrun.formats.batches.step_seeds import derive_seeds
-from zrun.watch.guard import Guard
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds

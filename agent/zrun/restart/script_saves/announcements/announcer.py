@@ -17,6 +17,7 @@ import time
 from contextlib import closing, suppress
 from functools import cached_property
 
+from zrun.core.guard import Guard
 from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.script_saves import saves
 from zrun.formats.script_saves.ledger import Entry
@@ -29,7 +30,6 @@ from zrun.restart.script_saves.announcements.stalls import StallCheck
 from zrun.restart.script_saves.origin import OriginFinder
 from zrun.restart.script_saves.recording.pending_saves import PendingSaves
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of

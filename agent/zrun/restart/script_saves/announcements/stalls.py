@@ -8,12 +8,12 @@ import threading
 from contextlib import suppress
 from typing import Final
 
+from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.restart.script_saves import held_files, latest
 from zrun.restart.script_saves.announcements.judge import SaveJudge
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import RankContext
 
 _WAIT_S: Final = 0.2

@@ -11,9 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.command_folder import CommandFolder
-from zrun.watch.guard import Guard
 from zrun.worker.command.earlier_launches import may_resume_launch
 from zrun.worker.command.launcher_hooks import script_start
 from zrun.worker.command.launcher_hooks.takeover import warn

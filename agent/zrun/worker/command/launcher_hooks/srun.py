@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host.ports import free_port
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.task_files import join_records
-from zrun.watch.guard import Guard
 from zrun.watch.rank.context import armed_rank
 from zrun.worker.command import stand_in, task_folders
 from zrun.worker.command.launcher_hooks import lightning, script_start

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.command_folder import CommandFolder, Launch
-from zrun.watch.guard import Guard
 from zrun.worker.command import stand_in
 from zrun.worker.command.launcher_hooks.takeover import (
     THREADS_VARIABLE,

@@ -16,6 +16,7 @@ from typing import Any, Final
 from zrun.core import env, sources
 from zrun.core.command import injection
 from zrun.core.errors import Exit
+from zrun.core.guard import Guard
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ipc import guests, shm_registry, task_join
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
@@ -24,7 +25,6 @@ from zrun.core.ipc.heartbeat import Flag, heartbeat_path
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.logs.spools import spool_path
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.watch.guard import Guard
 from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext, armed_rank, open_writers
 from zrun.worker.command import stand_in, task_folders
