@@ -20,8 +20,8 @@ The later layers are zrun.restart, zrun.state and zrun.capture. This one imports
 and listeners to the Training, and their parts in the script's start and end to script_hooks.py.
 
 Three terms recur. A *poller* is a periodic check, which the watcher thread and the end of a step call
-(rank/context.py). A *guard* turns an error in zrun's own code into a warning (guard.py). A function that returns an
-`Observation` is a generator around a hooked call: that call happens at its `yield` (observers.py).
+(rank/context.py). A *guard* turns an error in zrun's own code into a warning (core/guard.py). A function that
+returns an `Observation` is a generator around a hooked call: that call happens at its `yield` (observers.py).
 """
 
 TYPE_CHECKING = False  # a rank gets here while the user's files can still shadow standard modules

@@ -35,6 +35,8 @@ _ASKED_FOR: Final = (
     "zrun.integrations.lightning.callback.",
 )
 """The modules that a script calls itself, so that `disable_hooks` does not turn them off."""
+_READS: Final = "zrun.watch.steps.read"
+"""The wrapper of a loader's reads and its listeners, which a Session needs too."""
 _SNAPSHOTS: Final = "zrun.state.memory."
 
 
@@ -92,7 +94,8 @@ def _find_switch(modules: list[dict[str, object]]) -> str | None:
     names = [str(module["__name__"]) for module in modules]
     layer = max(map(_layer_of, modules), key=list(Layer).index)
     rank = armed_rank()
-    is_of_session = layer is Layer.STATE and rank is not None and rank.has_flag(Flag.USES_SESSION)
+    serves_session = layer is Layer.STATE or any(name.startswith(_READS) for name in names)
+    is_of_session = serves_session and rank is not None and rank.has_flag(Flag.USES_SESSION)
     if is_of_session or any(f"{name}.".startswith(_ASKED_FOR) for name in names):
         return "checkpoint.memory_every=off" if any(name.startswith(_SNAPSHOTS) for name in names) else None
 

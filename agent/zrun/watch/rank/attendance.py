@@ -15,7 +15,6 @@ from typing import Any, Final
 from zrun.core.hooks import patches
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.ipc.meetings import meeting
-from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 
 _C10D: Final = "torch.distributed.distributed_c10d"
@@ -40,15 +39,16 @@ class Attendance:
         self._resumes = self._resumes and resumes
         if not self._is_absent:
             self._is_absent = True
-            when_imported(_C10D, self._await_groups)
+            self._await_groups()
         self._leave_note()
 
-    def _await_groups(self, module: Any) -> None:
+    def _await_groups(self) -> None:
         def observer(*_args: Any, **_kwargs: Any) -> Observation:
             yield
             self._leave_note()
 
-        if hooks := patches.acquire("attendance", module):
+        # A framework has imported torch, which imports this module unless it was built without it.
+        if _C10D in sys.modules and (hooks := patches.acquire("attendance")):
             hooks.observe("init_process_group", observer)
 
     def _leave_note(self) -> None:
