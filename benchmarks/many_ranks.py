@@ -33,7 +33,7 @@ from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.compatibility import Layout
 from zrun.state.components.progress import Progress
-from zrun.state.snapshot.files import Node
+from zrun.state.node import Node
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors.planner import FEW_WRITERS

@@ -34,7 +34,7 @@ from zrun.state.disk.save import DiskSaver, JobIdentity
 from zrun.state.disk.staged_state import StagedState
 from zrun.state.disk.write_errors import explain_error
 from zrun.state.newest_state import NewestState
-from zrun.state.snapshot.files import this_node
+from zrun.state.node import this_node
 from zrun.state.tensors import allowance, save_reserve
 from zrun.state.tensors.divergence import Divergence
 from zrun.state.tensors.planner import Comparison

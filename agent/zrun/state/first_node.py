@@ -20,7 +20,7 @@ from zrun.core.storage.factory import get_storage, mounts
 from zrun.core.storage.local import LocalDisk
 from zrun.core.storage.path import StoragePath, path_relative_to
 from zrun.core.storage.protocol import NewFile, OpenFile, OpenFolder
-from zrun.state.snapshot.files import this_node
+from zrun.state.node import this_node
 from zrun.state.snapshot.open_files import SnapshotFiles, read_range
 from zrun.watch.rank.consensus import Consensus
 

@@ -23,8 +23,8 @@ from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS, read_sealed
 from zrun.formats.checkpoint.drafts import Draft
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.disk import save
+from zrun.state.node import Node
 from zrun.state.saves.saving import CheckpointManager
-from zrun.state.snapshot.files import Node
 from zrun.state.snapshot.persist import persist_newest
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import Slot

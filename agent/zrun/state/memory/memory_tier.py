@@ -43,7 +43,8 @@ from zrun.state.memory.measurements import Measurements, SlotState
 from zrun.state.memory.overlap import SnapshotOverlap
 from zrun.state.memory.preparation import SlotPreparation
 from zrun.state.memory.readings import Readiness, Spending
-from zrun.state.snapshot.files import SnapshotPaths, find_local_files, this_node
+from zrun.state.node import this_node
+from zrun.state.snapshot.files import SnapshotPaths, find_local_files
 from zrun.state.snapshot.save import Snapshots
 from zrun.state.snapshot.slot import CopyOrigin
 from zrun.state.tensors import allowance

@@ -18,8 +18,8 @@ from zrun.core.ipc.snapshots import SlotHeader
 from zrun.restart.models.checksums import pack_checksums
 from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.background import BackgroundTask
+from zrun.state.node import this_node
 from zrun.state.snapshot import slot as snapshot_slot
-from zrun.state.snapshot.files import this_node
 from zrun.state.snapshot.sealing import Snapshot, seal_snapshot
 from zrun.state.snapshot.share import SnapshotShare, find_share
 from zrun.state.snapshot.slot import CopyOrigin, Slot

@@ -10,10 +10,11 @@ from functools import partial
 from zrun.core.errors import UnreadableError
 from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
+from zrun.state.node import this_node
 from zrun.state.snapshot import index, merge
 from zrun.state.snapshot.choice import Choice, DiskSurvey, RankReport, choose, describe_incomplete, survey_disk
 from zrun.state.snapshot.contents import SnapshotKey
-from zrun.state.snapshot.files import find_local_files, this_node
+from zrun.state.snapshot.files import find_local_files
 from zrun.state.snapshot.gather import GatheredSnapshot, gather_snapshot
 from zrun.state.snapshot.index import AssembledSnapshot, SnapshotIndex
 from zrun.watch.rank.consensus import Consensus
