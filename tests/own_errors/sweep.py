@@ -242,7 +242,8 @@ class Sweep:
             modules = [
                 module for module in called[moment, 0] | called[moment, 1] if not module.startswith(_NO_FEATURES)
             ]
-            for part in sorted(set(map(_part_of, modules))):
+            # Python takes an AttributeError in the package's `__getattr__` for a name that does not exist.
+            for part in sorted(set(map(_part_of, modules)) - {"zrun.worker"}):
                 planted = sorted(module for module in modules if _part_of(module) == part)
                 point = Point(part, "resume" if resumes else moment, 0 if called[moment, 1].isdisjoint(planted) else 1)
                 self._modules[point] = planted
