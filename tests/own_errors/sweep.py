@@ -51,6 +51,7 @@ _NO_FEATURES = (
     "zrun.formats.",
     # A rank that steps aside tells the others through these.
     "zrun.watch.rank.attendance",
+    "zrun.watch.rank.consensus",
     "zrun.watch.rank.tree",
 )
 
