@@ -22,6 +22,7 @@ from tests.own_errors.plant import MESSAGE
 from torch.distributed import TCPStore
 
 from zrun.core.hooks.table import FEATURES
+from zrun.core.host.syscalls import anonymous_file
 from zrun.core.ipc.events import RankEventReader
 from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
 from zrun.core.ipc.settings import RankSettings
@@ -121,7 +122,7 @@ class Job:
         self.number = 0
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
-        self._slots = [os.memfd_create(file_name(rank, slot)) for rank in RANKS for slot in SNAPSHOT_SLOTS]
+        self._slots = [anonymous_file(file_name(rank, slot)) for rank in RANKS for slot in SNAPSHOT_SLOTS]
 
     def close(self):
         for slot in self._slots:
