@@ -22,7 +22,8 @@ from zrun.decisions.final_save import WRITER_START_S, SaveTimes
 from zrun.decisions.hang import timeouts
 from zrun.decisions.hang.deadline import find_deadline
 from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
-from zrun.decisions.hang.stall import Activity, Stall
+from zrun.decisions.hang.stall import Stall
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.state import Incident
 from zrun.decisions.policy import CURRENT_POLICY

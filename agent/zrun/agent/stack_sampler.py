@@ -17,7 +17,7 @@ from zrun.agent.monitor.stack_activity import place_of
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.decisions.hang.stall import NAMED_AFTER_S
+from zrun.decisions.hang.stall_terms import NAMED_AFTER_S
 from zrun.spec.job import JobSpec
 
 _LOCATED_AFTER_S: Final = NAMED_AFTER_S - 5.0

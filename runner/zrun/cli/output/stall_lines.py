@@ -5,7 +5,7 @@ from datetime import datetime
 from typing import Final
 
 from zrun.core.strings.formatting import format_duration
-from zrun.decisions.hang.stall import USUAL_FACTOR, Activity
+from zrun.decisions.hang.stall_terms import USUAL_FACTOR, Activity
 from zrun.decisions.views.account import BUSY_PAUSE_S, IDLE_PAUSE_S
 from zrun.decisions.views.schema import StallStatus
 

@@ -20,7 +20,8 @@ from zrun.core.resume_point import ResumeKind
 from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.patience import full_patience_s, is_adaptive, patience_s, restart_patience_s
-from zrun.decisions.hang.stall import Activity, Stall
+from zrun.decisions.hang.stall import Stall
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.recovery.stages import is_stage_before_training
 from zrun.decisions.job.state import Incident, Job

@@ -23,8 +23,8 @@ from zrun.decisions.hang.device_stall import resolve_waits
 from zrun.decisions.hang.diagnosis import ObservedRank
 from zrun.decisions.hang.observer import RankObserver
 from zrun.decisions.hang.proofs import STALE_S, STOPPED_S, check_communicator, check_early_exit, check_stopped
-from zrun.decisions.hang.stall import NAMED_AFTER_S, USUAL_FACTOR
 from zrun.decisions.hang.stall_checks import check_stalled, check_timeout
+from zrun.decisions.hang.stall_terms import NAMED_AFTER_S, USUAL_FACTOR
 from zrun.decisions.hang.suspicion import CheckContext, Suspicion
 from zrun.decisions.hang.timeouts import WARM_UP, LearnedTimings, Limits
 from zrun.spec.job import Watchdog

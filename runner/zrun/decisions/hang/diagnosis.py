@@ -10,7 +10,7 @@ from typing import Final
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.hang.collective_names import name_collective
-from zrun.decisions.hang.stall import NAMED_AFTER_S
+from zrun.decisions.hang.stall_terms import NAMED_AFTER_S
 from zrun.decisions.hang.timeouts import Limit
 
 _INDIVIDUAL_EVIDENCE: Final = {"not-arrived", "behind", "slow", "stopped", "node-frozen", "early-exit"}

@@ -1,36 +1,13 @@
 """The facts of a stall from which deadline.py decides when it ends. Journals store them."""
 
-from enum import StrEnum
 from typing import Final
 
 import msgspec
 
-NAMED_AFTER_S: Final = 45.0
-"""A stall is named after this long in any phase. That leaves time to find its line within the minute."""
-USUAL_FACTOR: Final = 1.5
-"""A pause is nothing new until it exceeds this multiple of one that the job has completed in the same phase."""
+from zrun.decisions.hang.stall_terms import Activity
+
 _SAME_TIME_S: Final = 5.0
 """Times are derived from the ages in reports, and so vary by up to this much."""
-
-
-class Activity(StrEnum):
-    """What the suspects do."""
-
-    IDLE = "idle"
-    BUSY = "busy"
-    """They work, as agent/monitor/work.py defines it."""
-    BLOCKED = "blocked"
-    """They wait for a file system, which a restart would not cure."""
-    WAITING = "waiting"
-    """They seem to wait on purpose, as for a connection or a child process."""
-    STUCK = "stuck"
-    """Every rank waits for its device or inside a collective, so a kernel or a link has stopped."""
-    LOCKED = "locked"
-    """They wait for a loader worker whose threads all wait for locks."""
-
-    @property
-    def is_work(self) -> bool:
-        return self in {Activity.BUSY, Activity.BLOCKED}
 
 
 class Stall(msgspec.Struct, frozen=True):

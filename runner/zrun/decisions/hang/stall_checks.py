@@ -23,8 +23,8 @@ from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.meetings import consider_meetings
 from zrun.decisions.hang.roll_call import collective_of, format_details, summarize_stall
 from zrun.decisions.hang.signs import LIKELY, confidence_of, find_second_signs, narrow_suspects
-from zrun.decisions.hang.stall import NAMED_AFTER_S, Activity
 from zrun.decisions.hang.stall_facts import WEAK_EVIDENCE_FACTOR, describe_stall
+from zrun.decisions.hang.stall_terms import NAMED_AFTER_S, Activity
 from zrun.decisions.hang.suspicion import MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
 from zrun.decisions.hang.timeouts import Limit, format_seconds
 from zrun.wire.report import Wait

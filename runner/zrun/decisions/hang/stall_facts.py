@@ -8,7 +8,8 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.hang.collective_timeout import wait_limit
 from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
-from zrun.decisions.hang.stall import Activity, Stall
+from zrun.decisions.hang.stall import Stall
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.hang.suspicion import CheckContext
 from zrun.decisions.hang.timeouts import Limit
 from zrun.wire.report import Wait

@@ -7,7 +7,8 @@ from zrun.core.strings.formatting import format_ranks, format_ranks_with, format
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
 from zrun.decisions.hang.patience import is_adaptive
-from zrun.decisions.hang.stall import Activity, Stall
+from zrun.decisions.hang.stall import Stall
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.incidents.diagnosis import current_incident
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Job

@@ -13,7 +13,8 @@ from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
 from zrun.decisions.hang.patience import is_adaptive
-from zrun.decisions.hang.stall import Activity, Stall
+from zrun.decisions.hang.stall import Stall
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.incidents import legacy_waits
 from zrun.decisions.job.incidents.diagnosis import current_incident

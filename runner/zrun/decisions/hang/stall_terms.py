@@ -1,0 +1,29 @@
+"""What a stalled rank can be doing, and when its stall is named. `zrun status` imports this, so it stays light."""
+
+from enum import StrEnum
+from typing import Final
+
+NAMED_AFTER_S: Final = 45.0
+"""A stall is named after this long in any phase. That leaves time to find its line within the minute."""
+USUAL_FACTOR: Final = 1.5
+"""A pause is nothing new until it exceeds this multiple of one that the job has completed in the same phase."""
+
+
+class Activity(StrEnum):
+    """What the suspects do."""
+
+    IDLE = "idle"
+    BUSY = "busy"
+    """They work, as agent/monitor/work.py defines it."""
+    BLOCKED = "blocked"
+    """They wait for a file system, which a restart would not cure."""
+    WAITING = "waiting"
+    """They seem to wait on purpose, as for a connection or a child process."""
+    STUCK = "stuck"
+    """Every rank waits for its device or inside a collective, so a kernel or a link has stopped."""
+    LOCKED = "locked"
+    """They wait for a loader worker whose threads all wait for locks."""
+
+    @property
+    def is_work(self) -> bool:
+        return self in {Activity.BUSY, Activity.BLOCKED}
