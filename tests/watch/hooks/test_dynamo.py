@@ -41,7 +41,7 @@ for optimizer in (torch.optim.SGD([weight], lr=0.1), Descent([weight])):
     assert optimizer_steps.may_notify_after_update(optimizer) == (seen != [before]) == isinstance(optimizer, Descent), seen
     acquired.remove()
 
-acquired.on_step(BEFORE_STEP, lambda _: 1 / 0)
+acquired.on_step(BEFORE_STEP, lambda _: 1 / 0, optional=False)
 try:
     step()
     step()
