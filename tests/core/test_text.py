@@ -175,6 +175,13 @@ def test_an_exclusive_file_is_made_once(tmp_path: Path) -> None:
     assert (tmp_path / "token").read_bytes() == b"x"
 
 
+def test_a_late_event_does_not_open_a_closed_writer_again(tmp_path: Path) -> None:
+    writer = RankEventWriter(tmp_path / "notes")
+    writer.close()
+    writer.write(RankEventKind.WARNING, message="from a thread that has outlived its rank")
+    assert RankEventReader(tmp_path / "notes").read() == []
+
+
 def test_a_lone_surrogate_is_escaped_in_rank_events_and_failures(tmp_path: Path) -> None:
     writer = RankEventWriter(tmp_path / "notes")
     writer.write(RankEventKind.WARNING, message="a\ud800b")

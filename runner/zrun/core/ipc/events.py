@@ -261,6 +261,7 @@ class RankEventWriter:
     def __init__(self, path: Path, wake: Path | None = None) -> None:
         self.path = path
         self._wake = str(wake) if wake else None
+        self._is_closed = False
         self._open()
 
     def _open(self) -> None:
@@ -269,7 +270,9 @@ class RankEventWriter:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
     def write(self, kind: RankEventKind, **fields: Any) -> None:
-        """Append one event, with the current Unix time in `at`."""
+        """Append one event, with the current Unix time in `at`. A closed writer drops it."""
+        if self._is_closed:
+            return
         line = json.dumps({"kind": kind.value, "at": time.time(), **escape_surrogates(fields)}, default=str) + "\n"
         try:
             if identify_file(self._fd) != self._file_identity:  # the script has closed it, and may have reused it
@@ -283,6 +286,7 @@ class RankEventWriter:
 
     def close(self) -> None:
         """Close the descriptors. A rank does not need to call this."""
+        self._is_closed = True
         os.close(self._fd)
         self._socket.close()
 
