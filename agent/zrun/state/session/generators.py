@@ -1,6 +1,6 @@
 """Decides who seeds a Session's random generators, and keeps them across a restart.
 
-With `rng: derived`, each step is seeded anew, and nothing is saved. With `rng: stream`, the generators run on as they
+With `rng: derived`, each step gets a new seed, and nothing is saved. With `rng: stream`, the generators run on as they
 do without zrun, and each save has their states. zrun then seeds one only in two cases: at the loop's start if the
 script has not, and after a resize, when the saved states no longer match the ranks.
 

@@ -106,7 +106,7 @@ def _usual_deadline(job: Job, event: Suspected, stall: Stall) -> float:
         deadline = min(deadline, stall.idle_since + LONGEST_IDLE_S)
 
     bare_at = _awaited_for(stall, stall.bare_timeout_s)
-    if stall.idle_since > bare_at:  # its work has outlasted the timeout, which counts anew from the end of that work
+    if stall.idle_since > bare_at:  # its work has outlasted the timeout, which restarts at the end of that work
         bare_at = stall.idle_since + (stall.bare_timeout_s or 0.0)
     return min(deadline, bare_at)
 

@@ -1,7 +1,7 @@
 """Reports a suspected hang at once, and decides how long the attempt may go on.
 
 The incident opens while the attempt still runs. Progress closes it as a false alarm. A proof of the hang fails the
-attempt, and so does a timer. By default, hang/deadline.py chooses its time anew at each report of the detector, and the
+attempt, and so does a timer. By default, hang/deadline.py recomputes its time at each report of the detector, and the
 patience is *adaptive*. patience_timers.py has the timers for a patience that the user has set.
 """
 
