@@ -59,6 +59,26 @@ def test_scratch_is_told_from_state(name):
     assert is_scratch(Kernel, name, tensor=True) == name.startswith("scratch_")
 
 
+class Embedder:
+    """Its attributes are no tensors."""
+
+    def forward(self, x):
+        self.scratch_function = self.embed
+        self.scratch_size = len(x)
+        self.scratch_table = {}
+        self.scratch_table["x"] = x
+        is_first = self.state_mark is None
+        self.state_mark = x
+        if self.scratch_size is not None:
+            self.state_count = self.state_count + 1
+        return self.scratch_function(self.scratch_table, self.scratch_size), is_first, self.state_mark, self.state_count
+
+
+@pytest.mark.parametrize("name", [name for name in Embedder.forward.__code__.co_names if "_" in name])
+def test_any_value_that_is_written_before_it_is_read_is_scratch(name):
+    assert is_scratch(Embedder, name, tensor=False) == name.startswith("scratch_")
+
+
 def test_a_class_without_source_has_no_scratch():
     scope = {"__name__": __name__}
     exec("class Typed:\n def step(self):\n  self.x.zero_()\n  print(self.x)", scope)

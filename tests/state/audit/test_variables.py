@@ -162,6 +162,44 @@ def test_a_lost_counter_is_named_although_no_step_is_repeated(run, name, save):
     assert run.attempt(script) == [lost(name, save, 0)]
 
 
+CARRY = """
+class Carry:
+    def __init__(self):
+        self.held = {held}
+    def state_dict(self):
+        return {{"carry": {name}.carry, "step": {name}.step}}
+    def load_state_dict(self, state):
+        {name}.carry = state["carry"]
+        {load}
+progress = types.SimpleNamespace(step=0, carry=torch.zeros(4))
+"""
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize(("held", "name"), [("None", "progress"), ("progress", "self.held")])
+def test_a_counter_in_an_object_that_a_load_method_mentions_is_compared(run, held, name, is_restored):
+    setup = CARRY.format(held=held, name=name, load=f'{name}.step = state["step"]' if is_restored else "")
+    step = "progress.step += 1\nprogress.carry = 0.9 * progress.carry + batch[0]"
+    script = loop(setup, step, extras="carry=Carry()", learn="progress.carry.mean()")
+    assert run.attempt(script, save=13) == []
+    assert run.attempt(script) == ([] if is_restored else [lost("progress.step", 13, 0)])
+
+
+def test_a_function_that_forward_assigns_before_its_call_leaves_the_resume_exact(run):
+    setup = """
+    class Embedder(nn.Linear):
+        def forward(self, x):
+            self.embed = self.positional
+            return super().forward(self.embed(x))
+        @staticmethod
+        def positional(x):
+            return x.sin()
+    model[0].__class__ = Embedder
+    """
+    assert run.attempt(loop(setup), save=13) == []
+    assert run.attempt(loop(setup)) == []
+
+
 CENTER = "kept = torch.zeros(4)"
 QUEUE = "kept = torch.zeros(12, 4)"
 TENSORS = {

@@ -31,8 +31,8 @@ _Overwritten = frozenset[str]
 def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
     """Whether the class reads the attribute only after overwriting it.
 
-    Unless it is known to be a `tensor`, some write must be in place, as in `self.buffers[i].zero_()`. So a number or a
-    dict that is merely assigned to never counts as scratch.
+    A test such as `self.noise is None` usually decides whether to allocate memory. So it counts as a read only if the
+    attribute is no `tensor`, and no write is in place, as `self.buffers[i].zero_()` is.
     """
     try:
         methods = _methods(kind, attribute)
@@ -49,7 +49,7 @@ def is_scratch(kind: type, attribute: str, *, tensor: bool) -> bool:
     for name in entry_points:  # the other methods are followed from their callers
         for method in methods[name]:
             flow.visit_method(method, frozenset())
-    return flow.fresh_reads > 0 and not flow.stale_reads and (tensor or flow.in_place)
+    return flow.fresh_reads > 0 and not flow.stale_reads and (tensor or flow.in_place or not flow.has_stale_test)
 
 
 def _methods(kind: type, attribute: str) -> dict[str, list[ast.AST]]:
@@ -106,6 +106,8 @@ class _AttributeFlow:
         self.fresh_reads = self.stale_reads = 0
         self.in_place = False
         """Whether some write goes into the existing value, as `copy_`, `out=` and `[:] =` do."""
+        self.has_stale_test = False
+        """Whether the old value is compared with None, or asked for its shape or the like."""
 
     def visit_method(self, method: ast.AST, overwritten: _Overwritten) -> _Overwritten:
         """Follow one method, and return what is overwritten at all its exits."""
@@ -148,12 +150,14 @@ class _AttributeFlow:
             else:
                 self.stale_reads += 1
         elif isinstance(node, ast.Attribute) and node.attr in _METADATA and self._place(node.value):
-            pass  # `self.noise.shape` does not read the content
+            self.has_stale_test |= self._attribute not in overwritten  # `self.noise.shape` does not read the content
         elif self._attribute in (getattr(node, "attr", None), getattr(node, "value", None)):
             self.stale_reads += 1  # `other.noise`, or the string in getattr(self, "noise")
         elif isinstance(node, ast.Compare) and ast.unparse(node).endswith((" is None", " is not None")):
             # `self.noise is None` does not read the content either.
-            if not self._place(node.left):
+            if self._place(node.left):
+                self.has_stale_test |= self._attribute not in overwritten
+            else:
                 overwritten = self._visit_all(ast.iter_child_nodes(node), overwritten)
         else:
             overwritten = self._visit_compound(node, overwritten)

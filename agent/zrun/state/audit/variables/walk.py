@@ -1,7 +1,7 @@
 """Walks from the loop's variables, and lists what they hold besides the Session's objects."""
 
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import cached_property
 from numbers import Real
 from types import FunctionType, MethodType, SimpleNamespace
@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from zrun.restart.models.nested_optimizers import with_nested
 from zrun.state.audit.exemptions import Exemptions, declared_transient
 from zrun.state.audit.foreign_modules import ForeignModules
+from zrun.state.audit.scan_rules import restored_names
 from zrun.state.audit.usage import functions_of, module_of
 from zrun.state.audit.variables.assignments import FROM_OLD_VALUE, Assignment, source_of
 from zrun.state.audit.variables.scopes import LoopScope
@@ -73,6 +74,44 @@ class _ScriptWalker(Walker):
     def own_classes(self, value: Any) -> list[type]:
         return [base for base in type(value).__mro__ if self._is_own(base.__module__)]
 
+    def walk_scopes(self, scopes: list[LoopScope], without: Container[str] = ()) -> Iterator[Found]:
+        """Walk from the variables, except those that are named in `without`."""
+        limit = self.max_entered
+        for scope in scopes:
+            self.max_entered = len(self.paths) + limit  # large globals must not crowd out a function's variables
+            roots = [
+                (name, value)
+                for name, value in scope.variables.items()
+                if not name.startswith("__") and name not in without and _is_inert(value)
+            ]
+            for entry in self.walk(roots):
+                entry.context = scope
+                if _is_number(entry.value) or id(entry.value) not in self.paths:
+                    yield entry
+                    yield from self._numbers_in(entry)
+
+    def _numbers_in(self, entry: Found) -> Iterator[Found]:
+        """Walker yields no scalars from inside a container."""
+        if isinstance(entry.value, dict):
+            for key, item in items_of(entry.value, self.max_items):
+                if _is_number(item) and type(key) is str:
+                    yield Found(f"{entry.path}[{key}]", item, 0, holder=entry, key=key, context=entry.context)
+
+
+class _LoadedPartsWalker(_ScriptWalker):
+    """In the Session's objects, it follows only the attributes that a load method mentions. scan.py has the rest."""
+
+    def __init__(self, is_own: Callable[[str], bool], stateful: Iterable[Any]) -> None:
+        super().__init__(is_own)
+        self._stateful_ids = set(map(id, stateful))
+
+    def members(self, entry: Found) -> Mapping[str, Any] | None:
+        members = super().members(entry)
+        if members is None or id(entry.value) not in self._stateful_ids:
+            return members
+        mentioned = restored_names(entry.value)
+        return {name: member for name, member in members.items() if name in mentioned}
+
 
 class VariableWalk(_ScriptWalker):
     """One walk. The `context` of each `Found` is the LoopScope of its variable. An instance keeps the objects alive."""
@@ -102,10 +141,13 @@ class VariableWalk(_ScriptWalker):
         for value in (*self._saved, *loader_parts.values()):
             self.pass_over(value)
 
+        loaded_names = self._loaded_names()
+        self._saved += [scope.variables[name] for scope in scopes for name in loaded_names & scope.variables.keys()]
+
         self._other_optimizers: dict[str, Optimizer] = {}
         exemptions = Exemptions()
-        for entry in self._walk_scopes():
-            if exemptions.covers(entry.path, type(entry.holder.value) if entry.holder else None):
+        for entry in self.walk_scopes(scopes, without=loaded_names):
+            if _is_exempt(entry, exemptions):
                 self.pass_over(entry.value)
             elif _is_number(entry.value):
                 self.numbers.append(entry)
@@ -114,28 +156,29 @@ class VariableWalk(_ScriptWalker):
             elif isinstance(entry.value, (nn.Module, torch.Tensor)) or tensors_in(entry.value):
                 self.holders.append(entry)
         self.integers = [entry for entry in self.numbers if type(entry.value) is int]
+        self.integers += self._find_integers_left_to_load_methods([run_state, *loader_parts.values()])
 
-    def _walk_scopes(self) -> Iterator[Found]:
-        loaded_names = self._loaded_names()
-        limit = self.max_entered
-        for scope in self.scopes:
-            self.max_entered = len(self.paths) + limit  # large globals must not crowd out a function's variables
-            variables = {name: value for name, value in scope.variables.items() if not name.startswith("__")}
-            for name in loaded_names & variables.keys():
-                self._saved.append(variables.pop(name))
+    def _find_integers_left_to_load_methods(self, passed_over: list[Any]) -> list[Found]:
+        """Return the integers that the first walk has left out, because one of the Session's objects may restore them.
 
-            for entry in self.walk((name, value) for name, value in variables.items() if _is_inert(value)):
-                entry.context = scope
-                if _is_number(entry.value) or id(entry.value) not in self.paths:
-                    yield entry
-                    yield from self._numbers_in(entry)
+        A load method that mentions a variable may restore only a part of it. A counter can simply be compared.
+        """
+        stateful = self.train_state.stateful.values()
+        if not any(map(self.own_classes, stateful)) and not self._loaded_names():
+            return []
+        walker = _LoadedPartsWalker(self._is_own, stateful)
+        for value in passed_over:
+            walker.pass_over(value)
 
-    def _numbers_in(self, entry: Found) -> Iterator[Found]:
-        """Walker yields no scalars from inside a container."""
-        if isinstance(entry.value, dict):
-            for key, item in items_of(entry.value, self.max_items):
-                if _is_number(item) and type(key) is str:
-                    yield Found(f"{entry.path}[{key}]", item, 0, holder=entry, key=key, context=entry.context)
+        known_keys = set(map(key_of, self.numbers))
+        exemptions = Exemptions()
+        integers = []
+        for entry in walker.walk_scopes(self.scopes):
+            if _is_exempt(entry, exemptions):
+                walker.pass_over(entry.value)
+            elif type(entry.value) is int and _is_number(entry.value) and key_of(entry) not in known_keys:
+                integers.append(entry)
+        return integers
 
     def _loaded_names(self) -> set[str]:
         """Return the names that the script's own load methods mention. They may restore a global or a closure's."""
@@ -213,6 +256,10 @@ def tensors_in(value: Any) -> list[torch.Tensor]:
     if not any(issubclass(type(item), torch.Tensor) for _, item in items_of(value, _MAX_SEQUENCE_ITEMS)):
         return []  # it may be a long list of samples
     return [item for _, item in items_of(value, _MAX_TENSORS) if issubclass(type(item), torch.Tensor)]
+
+
+def _is_exempt(entry: Found, exemptions: Exemptions) -> bool:
+    return exemptions.covers(entry.path, type(entry.holder.value) if entry.holder else None)
 
 
 def _is_number(value: Any) -> bool:
