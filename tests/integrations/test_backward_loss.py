@@ -1,4 +1,4 @@
-"""A plain loop's loss is recorded without an edit. The reference is the script's own account of its losses."""
+"""A loop's loss is recorded without an edit. The reference is the script's own account of its losses."""
 
 import json
 from pathlib import Path
@@ -62,6 +62,50 @@ def check_losses(stage, *arguments):
 def test_each_update_has_the_sum_of_its_unscaled_losses_and_only_a_real_nan_is_announced(stage):
     steps = len(check_losses(stage, SCRIPT))
     assert [(note["step"], note["name"]) for note in stage.notes("bad-loss")] == [(steps, "backward_loss")]
+
+
+SESSION = """
+import json, torch
+from zrun.worker import Session
+model, critic, expected = torch.nn.Linear(4, 1), torch.nn.Linear(4, 1), []
+optimizer, second = (torch.optim.SGD(one.parameters(), lr=0.01) for one in (model, critic))
+
+def backward(module, factor=1.0):
+    loss = module(torch.rand(3, 4)).square().mean() * factor
+    loss.backward()
+    return loss.item()
+
+with Session(model=[model, critic], optimizer=[optimizer, second]) as run:
+    for step in run.steps(total=8):
+        values = {"backward_loss": backward(model, float("nan") if step == 5 else 1.0)}
+        if step == 2:  # it only accumulates
+            carried = values.pop("backward_loss")
+        elif step == 3:
+            values["backward_loss"] += carried
+        if step not in (2, 5):
+            optimizer.step()
+        if step != 2:
+            optimizer.zero_grad()
+        if step == 1:
+            run.report(accuracy=0.5, val_loss=2.0)
+            values |= {"accuracy": 0.5, "val_loss": 2.0}
+        elif step == 4:
+            values["backward_loss_2"] = backward(critic)
+            second.step()
+        elif step == 5:
+            optimizer.step()
+            values = {"backward_loss": "nan"}
+        elif step == 7:
+            run.report(train_loss=1.0)
+            values = {"train_loss": 1.0}
+        expected.append({} if step == 8 else values)
+json.dump(expected, open("expected.json", "w"))
+"""
+
+
+def test_a_session_is_recorded_alike_until_it_reports_a_training_loss(stage):
+    check_losses(stage, stage.script(SESSION))
+    assert [(note["step"], note["name"]) for note in stage.notes("bad-loss")] == [(5, "backward_loss")]
 
 
 @pytest.mark.long

@@ -60,7 +60,8 @@ def test_one_overflow_does_not_hide_a_later_divergence(recorder):
 @pytest.mark.parametrize(
     ("names", "priority"),
     [
-        ("train/loss Loss d_loss lmLoss loss_step", 2),
+        ("train/loss Loss d_loss lmLoss loss_step", 3),
+        ("backward_loss backward_loss_2 scaled_backward_loss", 2),
         ("eval_loss Loss/val", 1),
         ("loss_scale best_loss glossary lr", 0),
     ],

@@ -16,12 +16,14 @@ from enum import IntEnum
 from functools import partial
 from typing import Any, Final
 
+from torch.optim import Optimizer
+
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
 from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Flag, Phase
-from zrun.formats.metrics.losses import LOSS
+from zrun.formats.metrics.losses import LOSS, is_training_loss
 from zrun.restart.losses import LossMonitor, NoLossMonitor
 from zrun.restart.resume.settings import of_groups
 from zrun.restart.script_saves.hooks import session_begins
@@ -42,6 +44,7 @@ from zrun.state.session.run_state import RunState
 from zrun.state.session.updates import Updates
 from zrun.watch.errors import report
 from zrun.watch.objects.indices import describe_indices
+from zrun.watch.pytorch.backward_loss import record_for_session, stop_recording_for_session
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.device_steps import DeviceSteps
@@ -102,6 +105,9 @@ class Loop:
         self._reports = Reports(self._publish_metrics)
         """Holds the metrics of `run.report()` until the device has computed them."""
         self._metrics = recorder_of(context)
+        self._loss_guard = Guard("recording the loss", context.warn)
+        self._has_reported_loss = False
+        """Until the loop has reported a training loss, zrun records one as for a plain loop."""
         self._data = context.part(StepData)
         """Records which samples each step has got."""
 
@@ -247,6 +253,8 @@ class Loop:
 
         self.training.begin(StepSource.SESSION, self.step)
         self.training.add_saver(self.saver)
+        with self._loss_guard:
+            record_for_session(sees_updates=self._sees_updates())
         if context.heartbeat is not None:
             context.device_steps = Guard("device step tracking", context.warn).call(
                 DeviceSteps,
@@ -256,6 +264,13 @@ class Loop:
                 context.warn,
                 context.heartbeat.set_device_step,
             )
+
+    def _sees_updates(self) -> bool:
+        """Whether a torch optimizer or an engine makes the updates. Any other way calls none of zrun's hooks."""
+        train_state = self.train_state
+        components = (*train_state.optimizers.values(), *train_state.stateful.values())
+        has_engine = any(adapter.optimizer() is not None for adapter in train_state.engines.adapters.values())
+        return has_engine or any(isinstance(component, Optimizer) for component in components)
 
     # Steps
 
@@ -406,6 +421,10 @@ class Loop:
             self.saver.save_again()
 
     def report(self, metrics: dict[str, Any]) -> None:
+        # A report outside the loop, such as the loss before the training, says nothing of the steps.
+        if not self._has_reported_loss and self.stage is Stage.LOOPING and any(map(is_training_loss, metrics)):
+            self._has_reported_loss = True
+            self._loss_guard.call(stop_recording_for_session)
         # Metrics are for the agent and the loss monitor. A script that runs without zrun may have neither.
         if self.context.heartbeat is not None or self._losses.active:
             self._reports.submit(self.step, metrics)
@@ -431,6 +450,7 @@ class Loop:
     def leave(self) -> None:
         """Stop reading and saving steps, because the script has left the loop for any reason."""
         self.stage = Stage.LEFT
+        self._loss_guard.call(stop_recording_for_session)
         self.run_state.end_checks()
         self.training.remove_saver(self.saver)
         self.updates.close()

@@ -334,7 +334,8 @@ class Session:
         """Report metrics for the progress line and the dashboard.
 
         Any rank may call it, and it is not collective. Inside the loop it does not wait for the accelerator: a tensor
-        is read once the device has computed it.
+        is read once the device has computed it. Until the loop reports a training loss, zrun records the scalars on
+        which it calls `backward()`.
 
         Args:
             **metrics: Numbers or one-element tensors. `data.on_bad_loss` checks the one named `loss`.

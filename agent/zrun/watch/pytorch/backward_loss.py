@@ -1,4 +1,4 @@
-"""Records a plain loop's loss from the scalars that it calls `backward()` on.
+"""Records a loop's loss from the scalars that it calls `backward()` on, unless it reports a loss itself.
 
 The value of an update is the sum of those scalars since the previous update, which is what its gradient belongs to.
 For a loop that divides by the number of its accumulation steps, that is the mean loss.
@@ -58,7 +58,11 @@ class BackwardLoss:
         self.last_unscaled_loss: torch.Tensor | None = None
         """None once its update is done."""
         self.listener: Callable[[torch.Tensor], None] | None = None
-        """While it is set, it gets each unscaled loss, and nothing is summed. A Session sets it for some steps."""
+        """While it is set, it gets each unscaled loss. A Session sets it for some steps."""
+        self._follows_session = False
+        """A Session's loop is running, and has reported no loss yet."""
+        self._sums_over_steps = False
+        """The Session's updates can be seen, so the sum stays open over the steps that only accumulate gradients."""
 
         self._in_backward = False
         # Updates are numbered by the count of finished `optimizer.step()` calls. After six such calls, the next
@@ -67,6 +71,17 @@ class BackwardLoss:
         """The update whose sum is open: it has scalars in the queue, but no sentinel yet."""
         self._entered_update: int | None = None
         """The update whose `optimizer.step()` has begun most recently."""
+
+    def follow_session(self, *, sees_updates: bool) -> None:
+        self._follows_session = True
+        self._sums_over_steps = sees_updates
+
+    def leave_session(self) -> None:
+        """Stop recording, and drop the open sum. So a script that reports in each step gets no second curve."""
+        self._follows_session = False
+        self._sums_over_steps = False
+        if self._summed_update is not None:
+            self._guarded(self._end_update, 0)
 
     # The hooks
 
@@ -78,8 +93,9 @@ class BackwardLoss:
         result, error = yield
         self._in_backward = False
 
-        # A framework or Session reports the loss itself.
-        if error is not None or (self._training.source is not StepSource.OPTIMIZERS and self.listener is None):
+        # A framework reports the loss itself. `_is_recording` tests this too, but would cost calls in each step.
+        is_wanted = self._training.source is StepSource.OPTIMIZERS or self._follows_session or self.listener is not None
+        if error is not None or not is_wanted:
             return
         if by_deepspeed:
             # DeepSpeed returns the loss divided for accumulation, but without the loss scale. So the result is
@@ -106,7 +122,8 @@ class BackwardLoss:
         self._entered_update = self._steps.step_call_count
 
     def end_step(self, step: int) -> None:
-        if self._summed_update is not None:
+        only_accumulates = self._sums_over_steps and self._summed_update == self._steps.step_call_count
+        if self._summed_update is not None and not only_accumulates:
             self._guarded(self._end_update, step)
 
     def poll(self, at_boundary: bool) -> None:
@@ -140,7 +157,7 @@ class BackwardLoss:
 
     def _is_recording(self) -> bool:
         """Whether the loss is wanted, and the loop is not evaluating, being traced or capturing a CUDA graph."""
-        is_wanted = self._training.source is StepSource.OPTIMIZERS or self.listener is not None
+        is_wanted = self._training.source is StepSource.OPTIMIZERS or self._follows_session or self.listener is not None
         if not is_wanted or not self._training.in_training_thread():
             return False
         is_traced = torch._C._len_torch_dispatch_stack() > 0  # noqa: SLF001 - no public name
@@ -156,12 +173,14 @@ class BackwardLoss:
             for scalars in map(self.scaling.describe, filter(is_loss, roots)):
                 if BACKWARD_LOSS in scalars:
                     self.listener(scalars[BACKWARD_LOSS].detach())
-            return
 
-        self.backward_count += 1
-        if not self._training.step:
-            # Many backward passes without a step suggest an optimizer that zrun cannot see.
-            missing_optimizer.check(self._rank, self.backward_count)
+        if self._training.source is StepSource.OPTIMIZERS:
+            self.backward_count += 1
+            if not self._training.step:
+                # Many backward passes without a step suggest an optimizer that zrun cannot see.
+                missing_optimizer.check(self._rank, self.backward_count)
+        elif not self._follows_session:
+            return
 
         if self._summed_update is not None:
             self._end_uncounted_update()
@@ -190,7 +209,8 @@ class BackwardLoss:
         A GAN updates two optimizers in each step, and only one of them counts the steps.
         """
         if self._summed_update is not None and self._summed_update != self._steps.step_call_count:
-            self._end_update(self._training.step)
+            # A plain loop's step is counted at its first update, and a Session's only at its end.
+            self._end_update(self._training.step + 1 if self._follows_session else self._training.step)
 
     def _end_update(self, step: int) -> None:
         self._summed_update = None
@@ -223,6 +243,17 @@ def listen_for_losses(listener: Callable[[torch.Tensor], None] | None) -> None:
     for loss in _installed:
         loss.listener = listener
         loss.scaling.scaled_losses.clear()
+
+
+def record_for_session(*, sees_updates: bool) -> None:
+    """Record a Session's loss from now on. Unless zrun `sees_updates`, each step counts as one update."""
+    for loss in _installed:
+        loss.follow_session(sees_updates=sees_updates)
+
+
+def stop_recording_for_session() -> None:
+    for loss in _installed:
+        loss.leave_session()
 
 
 def used_scalers() -> list[Any]:
