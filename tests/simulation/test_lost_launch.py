@@ -159,9 +159,9 @@ def lose_everything(coordinator: Coordinator) -> None:
 
 
 def launch_again(coordinator: Coordinator, allocation: str) -> None:
-    fenced = {} if allocation == "same nodes" else {"fenced": "Slurm"}
+    fenced = {} if allocation in {"same nodes", "new hosts"} else {"fenced": "Slurm"}
     coordinator.start({"relaunched": True} | fenced)
-    if allocation == "other nodes":
+    if allocation in {"other nodes", "new hosts"}:
         coordinator.add_agents("xy"[: len(coordinator.agents)])
     else:
         for agent in coordinator.agents.values():
@@ -181,7 +181,7 @@ def test_every_stage_has_a_moment():
     assert {moment.stage for moment in MOMENTS.values()} == set(Stage)
 
 
-@pytest.mark.parametrize("allocation", ["same nodes", "requeued", "other nodes"])
+@pytest.mark.parametrize("allocation", ["same nodes", "requeued", "other nodes", "new hosts"])
 @pytest.mark.parametrize("moment", MOMENTS.values(), ids=MOMENTS)
 def test_the_next_command_trains(moment: Moment, allocation: str):
     for nodes in moment.nodes:

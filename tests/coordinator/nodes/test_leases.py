@@ -9,7 +9,9 @@ from tests.support.coordinator.world import World
 
 from zrun.coordinator.api.agents import handle_frame, register_connection, unregister_connection
 from zrun.coordinator.nodes import death_probe
-from zrun.spec.job import Restart
+from zrun.decisions.events import Command, CoordinatorStarted
+from zrun.decisions.policy import CURRENT_POLICY
+from zrun.spec.job import Restart, Torchrun
 from zrun.wire.frames import encode
 from zrun.wire.report import Doing, Hello, JobReport, NodeReport, Vitals
 
@@ -17,8 +19,8 @@ from zrun.wire.report import Doing, Hello, JobReport, NodeReport, Vitals
 class Pair(World):
     """Two nodes whose ranks enter a collective every second while `stepping`."""
 
-    def __init__(self, folder, peer_port):
-        super().__init__(folder, nodes_min=2, nodes_max=2, restart=Restart())
+    def __init__(self, folder, peer_port, **spec):
+        super().__init__(folder, nodes_min=2, nodes_max=2, restart=Restart(), **spec)
         self.links = {"n1": self.link, "n2": register_connection(self.cluster, Hello(1, "n2", "b2", "test"))}
         self.peer_port, self.stepped_at = peer_port, self.now
         for node in self.links:
@@ -44,6 +46,10 @@ class Pair(World):
                 self.send(node, {self.job.id: JobReport(Doing.RUNNING, 1, 1, rows=block, resumed_step=0)})
             self.pass_time(1.0)
         return [node for incident in self.job.state.incidents for node in incident.lost_nodes]
+
+    def join(self, node):
+        self.links[node] = register_connection(self.cluster, Hello(1, node, "b1", "test"))
+        self.send(node, {})
 
     def disconnect(self, node, remote_host="127.0.0.1"):
         unregister_connection(self.cluster, self.links[node], "its connection ended")
@@ -107,3 +113,54 @@ def test_a_coordinator_that_falls_behind_loses_no_node(pair, port):
     for _ in range(20):  # each turn of its loop takes longer than a lease
         pair.now += 100.0
         assert pair.run(1, "n1") == []
+
+
+@pytest.fixture
+def command(tmp_path, port, monkeypatch):
+    """A job whose nodes each run a torchrun command line. No refused connection shows that an agent has died."""
+    monkeypatch.setattr(death_probe, "DELAYS_S", ())
+    pair = Pair(tmp_path, port.getsockname()[1], counted=False, torchrun=Torchrun())
+    yield pair
+    pair.file_writer.close()
+
+
+def test_a_node_that_a_new_one_replaces_is_lost_after_the_time_for_reconnecting(command):
+    command.disconnect("n2")
+    command.run(2, "n1", stepping=False)
+    command.join("n3")
+    assert command.run(6, "n1", stepping=False) == []
+    assert command.run(5, "n1", stepping=False) == ["n2"]
+
+
+def test_a_new_node_replaces_none_whose_ranks_still_train(command):
+    command.disconnect("n2")
+    command.run(2, "n1")
+    command.join("n3")
+    assert command.run(200, "n1") == []
+
+
+def test_a_node_that_was_there_before_shortens_no_lease(command):
+    command.join("n3")
+    command.run(2, "n1", "n2")
+    command.disconnect("n2")
+    assert command.run(50, "n1", stepping=False) == []
+
+
+def test_a_node_that_joins_a_cluster_shortens_no_lease(pair, port):
+    port.listen()
+    pair.disconnect("n2")
+    pair.run(2, "n1", stepping=False)
+    pair.join("n3")
+    assert pair.run(50, "n1", stepping=False) == []
+
+
+def test_a_new_launch_is_offered_the_nodes_that_replace_those_of_the_last(command):
+    command.cluster.emit(None, CoordinatorStarted(CURRENT_POLICY))
+    command.cluster.emit(command.job.id, Command("relaunched"))
+    for node in ("n3", "n4"):
+        command.join(node)
+    for _ in range(13):
+        for node in ("n3", "n4"):
+            command.send(node, {})
+        command.pass_time(1.0)
+    assert command.job.state.latest_attempt.nodes == ("n3", "n4")

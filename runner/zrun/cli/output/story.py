@@ -37,6 +37,7 @@ _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "quarantine-lifted": lambda record: f"{name_skipped(record['batch'])} is no longer skipped",
     "node-excluded": lambda record: f"node {record['node']} is excluded: {record['why']}",
     "node-readmitted": lambda record: f"node {record['node']} is taken back: {record['why']}",
+    "nodes-given-up": lambda record: f"the new launch no longer waits for {format_list(record['nodes'], 6)}",
     "node-struck": lambda record: f"node {record['node']} is blamed for {record['why']}",
 }
 

@@ -158,7 +158,12 @@ def register_connection(cluster: Cluster, hello: Hello) -> Link:
     node_entry = cluster.node_table.nodes.get(hello.node)
     if node_entry is None:
         node_entry = NodeEntry(
-            hello.node, hello.boot, cluster.silence_clock.now, cluster.clock.now(), absent_at=link.opened_at
+            hello.node,
+            hello.boot,
+            cluster.silence_clock.now,
+            cluster.clock.now(),
+            joined_at=link.opened_at,
+            absent_at=link.opened_at,
         )
     elif node_entry.boot != hello.boot:
         # The agent has restarted. Journal the progress of the node's jobs before its old report is dropped.

@@ -18,6 +18,7 @@ from zrun.decisions.job.membership.nodes import DEAD, occupied_nodes
 from zrun.decisions.job.membership.placement import check_placement
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.membership.size import required_nodes
+from zrun.decisions.job.relaunch import find_missing_nodes
 from zrun.decisions.scheduling.allocation import JobAllocation, ResourceRequest, allocate
 from zrun.decisions.scheduling.capacity import WHOLE_NODE, Devices, NodeCapacity
 from zrun.decisions.transitions import Stage
@@ -92,7 +93,8 @@ class Scheduler:
             is_waiting_for_nodes=state.stage in NEEDS_NODES,
             nodes_in_use=nodes_in_use,  # it keeps these, because it may have processes there
             offered_nodes=job.allocated_nodes,
-            spares=max(spec.placement.spares, replacements_wanted(state)),
+            # A new launch gives up the previous one's nodes only once it has others, so it must be offered those.
+            spares=max(spec.placement.spares, replacements_wanted(state), len(find_missing_nodes(state))),
             exclusion_reason=lambda node: self._exclusion_reason(job, node),
             # A stuck node has a process that cannot be killed.
             nodes_to_replace=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),

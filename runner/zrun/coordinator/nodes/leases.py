@@ -5,7 +5,7 @@ whether it is. The node that has reported last serves as the *witness*: while it
 leases are extended.
 
 A node is *absent* if it is disconnected, or has not reported for half a lease. It is *proved down* if its agent is
-known to be dead and the witness's collectives have stopped since.
+known to be dead, or a new node has replaced it, and the witness's collectives have stopped since.
 
 All times are on `cluster.silence_clock`, which leaves out the coordinator's own stalls.
 """
@@ -17,7 +17,14 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import LeasesExtended
-from zrun.decisions.job.membership.leases import ABSENT, Absence, Witness, extended_leases, is_proved_down
+from zrun.decisions.job.membership.leases import (
+    ABSENT,
+    Absence,
+    Witness,
+    extended_leases,
+    is_proved_down,
+    mark_replaced,
+)
 from zrun.decisions.job.membership.nodes import is_lost
 
 
@@ -47,6 +54,11 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
     if not absent and not attempt.extended:
         return []
 
+    # Each node of a command is started for this job, so one that comes while another is absent is its replacement.
+    if job.spec.torchrun is not None:
+        outsiders = (entry for name, entry in table.items() if attempt.assignment_of(name) is None)
+        absent = mark_replaced(absent, [entry.joined_at for entry in outsiders if entry.connected])
+
     node_entries = [table[name] for name in attempt.nodes if name in table]
     last_heard_node = max(node_entries, key=lambda node_entry: node_entry.reported_at, default=None)
     if last_heard_node is None:
@@ -57,7 +69,7 @@ def review_leases(cluster: Cluster, job: JobRecord, quiet: AbstractSet[str]) -> 
     extended = extended_leases(absent, witness, now, restart.lease_s)
     if extended != attempt.extended:
         cluster.emit(job.id, LeasesExtended(attempt.number, sorted(extended)))
-    return [table[absence.node] for absence in absent if is_proved_down(absence, witness)]
+    return [table[absence.node] for absence in absent if absence.node in table and is_proved_down(absence, witness)]
 
 
 def _absence(job: JobRecord, node: str, node_entry: NodeEntry | None, now: float) -> Absence | None:

@@ -41,6 +41,8 @@ class NodeEntry:
     """When the latest report arrived, on the *silence clock*, which leaves out the coordinator's own stalls."""
     reported_at_machine_time: float
     """The same moment on the *machine clock*, which the jobs' state machines use."""
+    joined_at: float = -math.inf
+    """When a node that the coordinator did not know first connected, on the silence clock."""
     connected: bool = True
     is_declared_silent: bool = False
     """The node's next report resets this."""

@@ -95,6 +95,7 @@ from zrun.decisions.job.orders import DesiredStateKey, send_desired_states
 from zrun.decisions.job.recovery import faults
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.recovery.script_saves import handle_script_save
+from zrun.decisions.job.relaunch import await_missing_nodes, give_up_missing_nodes, handle_survivor
 from zrun.decisions.job.state import Job
 from zrun.decisions.job.stop import restart_gracefully
 from zrun.decisions.job.termination_notice import handle_termination_notice
@@ -145,6 +146,7 @@ class JobMachine:
         # A report is routine if it comes from one of the attempt's own nodes, and no timer is due.
         is_routine_report = nodes.is_member(job, reporting_node) and job.due > context.now
         _fire_timers(context)
+        give_up_missing_nodes(context)
         _advance(context)
 
         # Spares are the nodes that stand by to replace a failed one. They are not chosen anew at every routine report.
@@ -222,6 +224,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case CoordinatorStarted():
             context.job.policy = max(context.job.policy, event.policy)
             silence.handle_coordinator_started(context, event)
+            await_missing_nodes(context)
 
         # The check before a job's start belongs to no incident.
         case NodesChecked(incident=0):
@@ -260,6 +263,7 @@ def _handle_submitted(context: EventContext, event: Submitted) -> None:
 
 
 def _handle_report(context: EventContext, event: NodeHeard) -> str:
+    handle_survivor(context, event)
     node = reports.apply_report(context, event)
     if node is None:
         return ""

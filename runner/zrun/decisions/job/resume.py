@@ -1,5 +1,7 @@
 """Carries out a request to resume a job, which may come with a changed job file or another starting point."""
 
+from msgspec.structs import replace
+
 from zrun.decisions.events import Command
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.losses import repeat_lifted_step, roll_back
@@ -23,6 +25,10 @@ def resume(context: EventContext, command: Command, who: str) -> None:
         context.record("command-ignored", what="resume", why=f"the job is still active: {job.state}")
         return
 
+    # The same command on another host changes nothing for an attempt, which is lost with the old host or has survived.
+    if job.stage in TRAINING and job.policy >= Policy.V10 and not has_rollback and _has_only_moved(context, old_spec):
+        return
+
     _set_starting_point(context, command, old_spec)
     # A resume gives another chance to the nodes that the job has been avoiding.
     for node in job.nodes.values():
@@ -31,6 +37,15 @@ def resume(context: EventContext, command: Command, who: str) -> None:
         restart_gracefully(context, context.spec.stop_grace_s, f"the job was changed{who}")
     elif job.has_ended:
         _reopen(context, who)
+
+
+def _has_only_moved(context: EventContext, old_spec: JobSpec) -> bool:
+    """Return whether the job differs from `old_spec` only in the machine on which its command was given."""
+    old = old_spec.torchrun
+    new = context.spec.torchrun
+    if old is None or new is None or old.host == new.host:
+        return False
+    return replace(context.spec, torchrun=replace(new, host=old.host, address=old.address)) == old_spec
 
 
 def _set_starting_point(context: EventContext, command: Command, old_spec: JobSpec) -> None:

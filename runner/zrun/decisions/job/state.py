@@ -136,7 +136,7 @@ class Member:
     silent: bool = False
     """Its lease expired after its last report or its disconnect."""
     fenced: bool = False
-    """A scheduler has killed everything on the node, so there is no need to wait for its lease."""
+    """A scheduler has killed everything on the node, or a new launch has given it up. Its lease is not awaited."""
     excused: bool = False
     """All nodes of its attempt are silent. They may still be training, so none counts as lost."""
 

@@ -9,14 +9,17 @@ the witness's ranks complete no collective, the absent node cannot be completing
 
 For example, the lease is 60 s, and node B last reports at time 100. The witness A shows collectives until 130, so B
 may have renewed its lease until then. B's lease counts as *extended* until A reports, at 190 or later, that its ranks
-are still standing still. If B's agent is known to be dead, DEAD_AGENT_S takes the place of the 60 s.
+are still standing still. If B's agent is known to be dead, DEAD_AGENT_S takes the place of the 60 s. If a
+new node has come to *replace* B, RECONNECT_S does.
 
 All times leave out the periods in which the coordinator itself was stalled.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
+
+from zrun.decisions.job.membership.silence import RECONNECT_S
 
 ABSENT: Final = 0.5
 """A node is absent after this fraction of a lease without a report."""
@@ -34,6 +37,8 @@ class Absence:
     found_dead_at: float | None = None
     """When its agent was found to be dead."""
     is_declared_lost: bool = False
+    is_replaced: bool = False
+    """The job's command has since been given on a new node, which takes its place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +53,34 @@ class Witness:
         return self.last_heard_at - max(self.still_since, since) >= seconds
 
 
+def mark_replaced(absent: Sequence[Absence], joined_at: Sequence[float]) -> list[Absence]:
+    """Mark the absent nodes for which a new one has come. `joined_at` has a time for each node outside the attempt.
+
+    A node can replace only one that was absent before it joined. Any other is a spare.
+    """
+    unused = sorted(joined_at)
+    marked = []
+    for absence in sorted(absent, key=lambda absence: absence.since):
+        later = [at for at in unused if at > absence.since]
+        marked.append(replace(absence, is_replaced=bool(later)))
+        unused = later[1:]
+    return marked
+
+
 def is_proved_down(absence: Absence, witness: Witness) -> bool:
-    """Whether the node's agent is dead, and the other ranks confirm that its ranks went with it."""
+    """Whether the node was replaced or its agent is dead, and the other ranks confirm that its ranks have stopped."""
+    if absence.is_replaced and witness.saw_standstill(absence.since, RECONNECT_S):
+        return True
     return absence.found_dead_at is not None and witness.saw_standstill(absence.found_dead_at, DEAD_AGENT_S)
 
 
 def extended_leases(absent: Sequence[Absence], witness: Witness, now: float, lease_s: float) -> frozenset[str]:
     """Return the absent nodes whose ranks may still be running because the attempt has made progress."""
     # An extension needs a collective of all nodes. So there is none once any node has been gone for a whole lease.
-    # A node that was declared lost has been gone that long, unless the recent death of its agent was the reason.
+    # A node that was declared lost has been gone that long, unless the reason was a recent death or replacement.
     for absence in absent:
-        has_died_recently = absence.found_dead_at is not None and now - absence.found_dead_at < lease_s
+        died_at = absence.since if absence.is_replaced else absence.found_dead_at
+        has_died_recently = died_at is not None and now - died_at < lease_s
         if absence.is_declared_lost and not has_died_recently:
             return frozenset()
 

@@ -153,6 +153,11 @@ def fence_stale_nodes(context: EventContext) -> list[Member]:
     """
     stale_nodes = [node for node in context.job.nodes.values() if not node.fresh]
     for node in stale_nodes:
-        node.silent = node.fenced = True
-        context.cancel_timers(LEASE + node.name)
+        fence(context, node)
     return stale_nodes
+
+
+def fence(context: EventContext, node: Member) -> None:
+    """Count the node as lost until it reports again, without waiting for its lease."""
+    node.silent = node.fenced = True
+    context.cancel_timers(LEASE + node.name)
