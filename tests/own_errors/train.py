@@ -66,7 +66,8 @@ def train_in_a_loop(model, rows):
             update(wrapped, optimizer, batch)
         evaluate(model, rows)
         if RANK == 0:
-            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "last.pt")
+            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "last.tmp")
+            Path("last.tmp").replace("last.pt")
 
 
 def train_with_session(model, rows):

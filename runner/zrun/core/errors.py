@@ -5,6 +5,7 @@ The failure of a rank is represented by a `Failure` value instead (core/diagnosi
 
 from collections.abc import Iterable
 from enum import IntEnum
+from typing import TypedDict
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 
@@ -29,6 +30,14 @@ class Exit(IntEnum):
     INTERRUPTED = 130
 
 
+class OptionConflict(TypedDict):
+    """An option beside which a script seems to refuse its resume option."""
+
+    option: str
+    restart_args: str
+    """Arguments that empty it and resume, or "" if the parser takes no empty value."""
+
+
 class ZrunError(Exception):
     """An error that the user can fix. `str(error)` says what happened and `hint` what to do.
 
@@ -38,6 +47,7 @@ class ZrunError(Exception):
     exit_code: Exit = Exit.OWN_FAILURE
     code: str | None = None
     """The ErrorCode of a rank that ends with this error."""
+    conflict: OptionConflict | None = None
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)

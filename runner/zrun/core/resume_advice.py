@@ -15,7 +15,7 @@ TYPED: Final = "typed"
 """The key in a spec's `torchrun.options` of the command as the user gave it."""
 _LONGEST_COMMAND: Final = 200
 """A longer command is not repeated unless it needs a change."""
-_RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+)*)(?: {job})?`?"
+_RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+| --restart-args='[^']*')*)(?: {job})?`?"
 """Matches `zrun resume` in a hint, and captures its options."""
 _SAME: Final = re.compile(
     r"run the same command(?! on every node)"
@@ -56,13 +56,29 @@ def spell_out(hint: str, typed: str) -> str:
     return hint[: match.start()] + advice + hint[match.end() :]
 
 
-def advise_on_unused_save(example: str, *, has_restart_args: bool, is_command: bool) -> str:
-    """Say what makes a script resume from its save. `example` is zrun's guess at `restart.args`, if it has one."""
-    setting = "--restart-args=" if is_command else "restart.args: "
+def spell_restart_args(arguments: str, *, is_command: bool) -> str:
+    """Return the option or the job file's field, ready to be copied."""
+    prefix = "--restart-args=" if is_command else "restart.args: "
+    return prefix + shlex.quote(arguments)
+
+
+def advise_on_unused_save(example: str, setting: str, *, has_restart_args: bool, is_command: bool) -> str:
+    """Say what makes a script resume from its save.
+
+    `example` is a value for `restart.args` in the form that the script's parser has shown. Without one, `setting` may
+    be the name by which the script seems to resume.
+    """
+    restart_args = "--restart-args" if is_command else "restart.args"
     if has_restart_args:
-        return f"Check that {setting.rstrip(':= ')} makes the script load its checkpoint."
+        return f"Check that {restart_args} makes the script load its checkpoint."
     if example:
-        return f"If the script needs an option to resume, name it, as in {setting}{shlex.quote(example)}."
+        spelled = spell_restart_args(example, is_command=is_command)
+        return f"If the script needs an option to resume, name it, as in {spelled}."
+    if setting:
+        return (
+            f"The script may resume through its setting `{setting}`. If so, put what you would type for that into "
+            f"{restart_args}; see docs/reference/other-scripts.md."
+        )
     return (
         "zrun has found no resume option. If the script has no code for resuming, add a Session; "
         "if it has, see docs/reference/other-scripts.md."

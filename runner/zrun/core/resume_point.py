@@ -25,6 +25,8 @@ class Obstacle(StrEnum):
     """The last restart did not read the script's checkpoint."""
     NOT_ACCEPTED = "not-accepted"
     """The script trains with none of zrun's values for its resume option, so the job fails and keeps the checkpoint."""
+    DESTROYED = "destroyed"
+    """A fault has destroyed the script's only checkpoint, and the script has not saved since."""
     OBSERVED = "observed"
     """The job runs with --observe, which restores nothing."""
     NEVER = "never"

@@ -118,6 +118,8 @@ class ScriptSave(msgspec.Struct, frozen=True):
     """
     origin: str = ""
     """A checkpoint from before this job, which the script has read before step 1."""
+    setting: str = ""
+    """The name by which the script seems to resume, if zrun knows neither a way nor `arguments`."""
 
 
 class Protection(msgspec.Struct, frozen=True):

@@ -22,6 +22,7 @@ from tests.decisions.playbook import (
 from zrun.cli.output.resume_notice import describe_losses
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.resume_advice import spell_out
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.events import AttemptStarted, ProtectionReported, RiskReported, ScriptSaved
@@ -105,6 +106,7 @@ def test_the_answer_names_what_is_missing_and_how_the_script_resumes():
         ([protected()], "a Session or a save adapter"),
         ([protected(), saved(20, resumable=False, is_export=True, lacks="momentum")], "a Session or a save adapter"),
         ([protected(), saved(20, resumable=False, arguments="--go {checkpoint}")], "restart.args: '--go {checkpoint}'"),
+        ([protected(), saved(20, resumable=False, setting="go")], "its setting `go`. If so, put what you would type"),
         ([ZRUN], "zrun save"),
     ],
 )
@@ -278,3 +280,41 @@ def test_a_job_that_began_with_an_older_checkpoint_is_not_said_to_start_over():
 
     job = restart(protected(), first_save, resumed=66).given(saved(70, attempt=2)).job
     assert resume_point_view(job, 0)["text"].endswith("checkpoint of step 70 (counted from this job's start)")
+
+
+def test_a_destroyed_checkpoint_is_not_promised_and_the_verdict_says_what_happened():
+    play = fails(running().given(protected(), saved(20)), 1, killed(0))
+    failure = raised(0, "EOFError", step=None, phase="setup")
+    for attempt in (2, 3):
+        fails(
+            play.given(After(2), heard("a", "running", attempt), risk("checkpoint-destroyed", attempt)),
+            attempt,
+            failure,
+        )
+    verdict = verdict_view(play.job)
+    assert verdict["resume_point"]["obstacle"] == "destroyed"
+    assert verdict["saved"] is None
+    text = " ".join(" ".join(format_verdict(decode_status(verdict), "/run")).split())
+    assert "lost why" in text
+    assert "next a fault has destroyed the script's only checkpoint" in text
+
+
+@pytest.mark.parametrize(
+    ("is_command", "arguments", "advice"),
+    [
+        (
+            True,
+            "-t= -r {checkpoint}",
+            "`zrun --resume={job} --restart-args='-t= -r {{checkpoint}}' train.py -t base.pt`",
+        ),
+        (True, "", "leave it out, and add --resume={job} after `zrun`"),
+        (False, "-t= -r", "set `restart.args: '-t= -r'` in the job file, and run `zrun launch --resume={job} FILE`"),
+    ],
+)
+def test_a_refused_fine_tuning_gets_the_command_that_goes_on(is_command, arguments, advice):
+    torchrun = Torchrun() if is_command else None
+    failure = raised(0, code=ErrorCode.OPTION_EXHAUSTED, conflict={"option": "-t", "restart_args": arguments})
+    play = fails(running(spec_of(torchrun=torchrun)).given(protected(), saved(20)), 1, failure)
+    text = " ".join(" ".join(format_verdict(decode_status(verdict_view(play.job)), "/run")).split())
+    assert advice.format(job=play.job.job) in spell_out(text, "zrun train.py -t base.pt")
+    assert "to continue after that" not in text

@@ -63,7 +63,8 @@ def train(rank, size, port, name, event):
         model(batch).square().mean().backward()
         optimizer.step()
         if rank == 0 and step % 10 == 0:
-            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, f"{name}.pt")
+            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, f"{name}.tmp")
+            Path(f"{name}.tmp").replace(f"{name}.pt")
     print(f"rank {rank} of {name} is done", flush=True)
     dist.barrier()
     dist.destroy_process_group()

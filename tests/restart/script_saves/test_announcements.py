@@ -4,12 +4,10 @@ import gc
 import io
 import json
 import runpy
-import sys
 import weakref
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 import torch
@@ -112,15 +110,18 @@ def terms(attempt, *keys):
         ([SWITCH], [], {"resume": "never"}, "", "--from_resume 1"),
         ([SWITCH], [], {"restart_args": ["go={checkpoint}"]}, "by adding 'go={checkpoint}'" + UNTRIED, ""),
         ([("--resume-epoch", {"type": int})], [], {}, "", "--resume-epoch {step}"),
-        ([("words", {"nargs": "*"})], ["lr=1"], {}, "", "={checkpoint}"),
+        ([("words", {"nargs": "*"})], ["lr=1"], {}, "", ""),
+        ([("--resume", {"choices": ["weights", "all"]})], [], {}, "", ""),
+        ([("--resume", {"nargs": 2})], [], {}, "", ""),
+        ([("--resume", {"choices": ["never", "auto"]})], [], {"resume": "never"}, "", "--resume auto"),
     ],
 )
 def test_each_save_says_how_a_restart_resumes(start, parse, capsys, options, words, settings, how, arguments):
     attempt = start(1, **settings)
     parse(*options, words=words)
-    attempt.train(2).save_all().train(2).save_all().train(2)
+    attempt.train(2).save_all("step-2.pt").train(2).save_all("step-4.pt").train(2)
     assert terms(attempt, "resumable", "how") == [(bool(how), how)] * 2
-    assert all(found.endswith(arguments) for found in attempt.of(RankEventKind.SCRIPT_SAVED, "arguments"))
+    assert attempt.of(RankEventKind.SCRIPT_SAVED, "arguments") == [arguments] * 2
     assert capsys.readouterr().err == "", "the console has one line for this"
 
 
@@ -181,18 +182,17 @@ def test_the_files_that_a_session_has_not_read_do_not_show_that_it_has_started_o
 
 
 @pytest.mark.parametrize(
-    ("source", "words", "expected"),
+    ("source", "expected"),
     [
-        ("# cfg.trainer.resume_from\nfound = guess(words)", ["lr=1"], "trainer.resume_from={checkpoint}"),
-        ("# @click.option('--resume-path')\nfound = guess(words)", [], "--resume-path {checkpoint}"),
-        ("def main(do_resume=0): return guess(words)\nfound = main()", ["--lr=1"], "--do_resume {checkpoint}"),
-        ("found = guess(words)", ["--lr=1"], ""),
+        ("# cfg.trainer.resume_from\nfound = guess()", "trainer.resume_from"),
+        ("# @click.option('--resume-path')\nfound = guess()", "resume-path"),
+        ("def main(do_resume=0): return guess()\nfound = main()", "do_resume"),
+        ("found = guess()", ""),
     ],
 )
-def test_the_advice_names_the_setting_of_another_parser(tmp_path, monkeypatch, source, words, expected):
-    monkeypatch.setitem(sys.modules, "hydra", ModuleType("hydra"))  # imported, but not in use
+def test_the_advice_names_the_setting_of_another_parser(tmp_path, source, expected):
     (script := tmp_path / "train.py").write_text(source)
-    variables = {"guess": resume_names.guess_arguments, "words": words}
+    variables = {"guess": resume_names.guess_setting}
     with ThreadPoolExecutor() as pool:  # this file must not be on the stack
         assert pool.submit(runpy.run_path, str(script), variables).result()["found"] == expected
 
@@ -214,7 +214,7 @@ def test_the_advice_does_not_keep_the_scripts_model_alive():
 
     def train():
         model = set()
-        resume_names.guess_arguments([])
+        resume_names.guess_setting()
         return weakref.ref(model)
 
     gc.disable()

@@ -106,7 +106,7 @@ def test_a_checkpoint_that_only_the_script_can_find_is_never_hidden(restart, err
     for number in (2, 3, 4):
         attempt = restart(number)
         assert not is_retried(error)
-    assert "--resume" in attempt.of(RankEventKind.WARNING, "message")[-1]
+    assert "its setting `resume`" in attempt.of(RankEventKind.WARNING, "message")[-1]
 
 
 def test_a_script_that_has_saved_only_its_weights_starts_over_and_keeps_them(restart):

@@ -1,11 +1,14 @@
-"""A restart may load the Namespace in the job's own checkpoint, and nothing else that torch refuses."""
+"""A restart may load options, paths and NumPy's numbers from the job's own checkpoint, and nothing else that torch refuses."""
 
 import argparse
 import pickle
 import shutil
+import zipfile
 from fractions import Fraction
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from tests.support.restart.handover import parse
@@ -89,3 +92,46 @@ def test_nothing_is_said_if_the_user_has_turned_the_check_off(restart, capfd, mo
     restart(OPTIONS)
     assert torch.load("last.pt")["options"] == OPTIONS
     assert "allowed argparse" not in capfd.readouterr().err
+
+
+VALUES = {
+    "scalars": [
+        np.float64(0.1),
+        np.float32(0.5),
+        np.float16(1),
+        np.int64(3),
+        np.uint8(1),
+        np.bool_(1),
+        np.complex64(1),
+    ],
+    "arrays": [np.arange(6).reshape(2, 3), np.linspace(0, 1, 3), np.zeros(0)],
+    "dtype": np.dtype("float32"),
+    "generator": np.random.RandomState(0).get_state(),
+    "options": SimpleNamespace(output=Path("out/a"), data=PurePosixPath("/data"), inner=OPTIONS),
+}
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_plain_values_load_as_they_were_saved_and_only_for_that_load(restart, name):
+    before = set(torch.serialization.get_safe_globals())
+    restart(VALUES[name])
+    assert repr(torch.load("last.pt")["options"]) == repr(VALUES[name])
+    assert set(torch.serialization.get_safe_globals()) == before
+
+
+def test_numpy_1s_names_load_too(restart):
+    restart(np.float64(0.25))
+    with zipfile.ZipFile("last.pt") as archive:
+        records = {name: archive.read(name) for name in archive.namelist()}
+    with hooks.current().paused(), zipfile.ZipFile("last.pt", "w") as archive:
+        for name, content in records.items():
+            archive.writestr(name, content.replace(b"numpy._core.", b"numpy.core."))
+    assert "numpy.core.multiarray.scalar" in torch.serialization.get_unsafe_globals_in_checkpoint("last.pt")
+    assert torch.load("last.pt")["options"] == 0.25
+
+
+def test_an_array_of_objects_stays_refused_and_is_named(restart):
+    restart(np.array([1, None], dtype=object))
+    with pytest.raises(pickle.UnpicklingError) as raised:
+        torch.load("last.pt")
+    assert "refuses numpy.dtypes.ObjectDType" in str(hooks.refusal(raised.value))

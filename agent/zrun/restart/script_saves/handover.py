@@ -5,7 +5,6 @@ optimizer's state.
 """
 
 import shlex
-import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -21,7 +20,7 @@ from zrun.formats.script_saves import history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
-from zrun.restart.script_saves import cut_off_saves, latest
+from zrun.restart.script_saves import cut_off_saves, latest, overwrites
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.options import resume_names
 from zrun.restart.script_saves.options.trial import OPTION_GIVEN_UP, OptionTrial
@@ -56,6 +55,8 @@ class Handover:
         self.backup_dir = backup_dir
         self.is_withheld = False
         """zrun is going to restore the script's loop, so its set-up must run as in the first attempt."""
+        self.has_lost_checkpoint = False
+        """A fault has destroyed the only checkpoint, so the script is right to start over."""
 
         self.option: Option | None = None
         self.suggested_restart_args = ""
@@ -127,6 +128,18 @@ class Handover:
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"
             )
 
+    def report_destroyed_files(self) -> list[Path]:
+        """Report and return the files that the last save was overwriting when it was cut off."""
+        if self._is_left_to_others() or not self._saves:
+            return []
+        destroyed = overwrites.find_destroyed_files(self._saves[-1])
+        if destroyed:
+            newest = latest.newest_complete(self._saves)
+            self.has_lost_checkpoint = newest is None
+            has_other = newest is not None and not newest.is_export
+            overwrites.report_destroyed(self._rank, self._saves[-1], destroyed[0], has_other=has_other)
+        return destroyed
+
     # The script's resume option
 
     def checkpoint_for_option(self) -> Checkpoint | None:
@@ -188,10 +201,6 @@ class Handover:
             return f"by adding {shlex.join(arguments)}"
         return None if self.option is None else f"by setting its {self.option.name}"
 
-    def suggest_arguments(self) -> str:
-        """Guess what `restart.args` would be for this script."""
-        return self.suggested_restart_args or resume_names.guess_arguments(sys.argv[1:])
-
     @property
     def advice(self) -> str:
         """What the user can do about a script that has not resumed."""
@@ -199,7 +208,7 @@ class Handover:
             return "zrun passes the script no checkpoint, because checkpoint.resume is never."
         is_command = self._rank.settings.torchrun_form
         if self._rank.settings.restart_args:
-            return advise_on_unused_save("", has_restart_args=True, is_command=is_command)
+            return advise_on_unused_save("", "", has_restart_args=True, is_command=is_command)
         if self.uses_framework():
             return (
                 "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
@@ -212,7 +221,10 @@ class Handover:
         # Asking for arguments is of no use if the script has refused the export, or shows no option that might load it.
         if self._is_export_refused() or (is_export and not self.suggested_restart_args):
             return "That save holds no optimizer state. Have the script save and load all that it needs to resume."
-        return advise_on_unused_save(self.suggest_arguments(), has_restart_args=False, is_command=is_command)
+        setting = resume_names.guess_setting()
+        return advise_on_unused_save(
+            self.suggested_restart_args, setting, has_restart_args=False, is_command=is_command
+        )
 
     # The script's workers
 

@@ -85,8 +85,12 @@ def _install(patches: Patches, rank: RankContext) -> None:
     if not rank.is_spawned_worker:  # for a worker that the script has spawned, its rank has done this
         with Guard("the search for a save that was cut off", rank.warn):
             _repair_earlier_output(tracker)
+            tracker.drop_destroyed_files()
             # If the previous attempt's set-up has failed because the output folder exists, this renames that folder.
             tracker.earlier_output_handler.set_aside()
+    else:
+        with Guard("the search for a destroyed checkpoint", rank.warn):
+            tracker.drop_destroyed_files()
     patches.on_audit_events(_audit)
 
 

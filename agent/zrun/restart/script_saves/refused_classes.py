@@ -11,7 +11,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import ZrunError
 
 _EXPLANATION: Final = "_zrun_refused_class"
-_REFUSAL: Final = re.compile(r"Weights only load failed.*?GLOBAL (\S+)", re.DOTALL)
+_REFUSAL: Final = re.compile(r"Weights only load failed.*?(?:GLOBAL |but got <class ')([^\s']+)", re.DOTALL)
 """Matches the messages of torch/_weights_only_unpickler.py, which have no exception class of their own."""
 
 

@@ -21,6 +21,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.handover import Handover, Option
 from zrun.restart.script_saves.latest import Checkpoint
+from zrun.restart.script_saves.options import conflicts
 from zrun.restart.script_saves.options.recognition import (
     find_option,
     is_unset,
@@ -123,6 +124,7 @@ class _Filler:
             with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value
                 action(parser, namespace, parser._get_values(action, list(values)), spelling)  # noqa: SLF001 - as argparse
                 self._handover.note_option_filled(shlex.join([spelling, *values]), checkpoint)
+                self._handover.trial.conflicts = conflicts.describe(parser, namespace, action)
                 return
 
 

@@ -23,6 +23,7 @@ from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.restart.script_saves.file_events import FileEvent, list_own_folders
 from zrun.restart.script_saves.handover import Handover
+from zrun.restart.script_saves.overwrites import OverwriteWarning
 from zrun.restart.script_saves.recording.backups import Backups
 from zrun.restart.script_saves.recording.operations import FileOperations
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
@@ -119,6 +120,7 @@ class Tracker:
             self.earlier_output_handler.on_event,
             self.appends.on_event,
             self._uncounted_saves.on_event,
+            OverwriteWarning(rank, ledger).on_event,
             operations.on_event,
             rescue_saves.RescueGuard(rank, ledger, self.recorder).on_event,
         ]
@@ -202,6 +204,12 @@ class Tracker:
                 self.resumption.first_step()
 
     # The earlier attempts' files
+
+    def drop_destroyed_files(self) -> None:
+        """Neither expect the script to read a file that a fault has destroyed, nor preserve it."""
+        for path in self.handover.report_destroyed_files():
+            self.earlier_files.pop(path, None)
+            self.resumption.checkpoints.pop(path, None)
 
     def can_resume(self) -> bool:
         """Return whether this node sees a complete checkpoint of an earlier attempt."""

@@ -53,7 +53,7 @@ def describe_chain(errors: list[BaseException], exit_code: int) -> dict[str, Any
 def _error_details(error: BaseException) -> dict[str, Any]:
     if isinstance(error, CheckpointError):
         return {"code": error.code, "failed_ranks": error.failed_ranks, "changed_keys": error.changed_keys}
-    return {"code": error.code} if isinstance(error, ZrunError) else {}
+    return {"code": error.code, "conflict": error.conflict} if isinstance(error, ZrunError) else {}
 
 
 def describe_dead_worker(errors: list[BaseException], trace: str) -> dict[str, Any]:

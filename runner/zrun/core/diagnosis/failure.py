@@ -21,6 +21,7 @@ from zrun.core.diagnosis.device_errors import (
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.growth import Growth
 from zrun.core.diagnosis.measurements import Measurements
+from zrun.core.errors import OptionConflict
 from zrun.core.strings.text import escape_surrogates
 
 
@@ -150,6 +151,7 @@ class Failure:
     measurements: Measurements = field(default_factory=Measurements)
     own_error: OwnError | None = None
     """Set if the exception's innermost frame is zrun's. A lack of memory or a lost peer may still have caused it."""
+    conflict: OptionConflict | None = None
 
     # The position in the data and in the steps
     step_data: str | None = None

@@ -26,6 +26,7 @@ from zrun.core.batches.step_data import BatchContents, EpochPlace
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.failure import OwnError
 from zrun.core.diagnosis.measurements import Measurements
+from zrun.core.errors import OptionConflict
 from zrun.core.host.private_files import identify_file, open_append
 from zrun.core.lenient_json import parse_objects
 from zrun.core.strings.text import escape_surrogates
@@ -173,6 +174,7 @@ class RankEventFields(TypedDict, total=False):
     resumable: bool
     how: str
     arguments: str
+    setting: str
     lacks: str
     is_export: bool
     lead: int | None
@@ -211,6 +213,7 @@ class RankEventFields(TypedDict, total=False):
     thread: str
     failed_ranks: list[int]
     changed_keys: list[str]
+    conflict: OptionConflict | None
     file_without_space: str
     written_folders: list[str]
     # Losses

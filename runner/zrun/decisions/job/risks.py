@@ -5,6 +5,7 @@ A resume risk is a rank's report that a resume would not, or did not, continue t
 
 from zrun.core.diagnosis.risks import (
     ANOTHER_TRAINING,
+    CHECKPOINT_DESTROYED,
     DIFFERING_PART,
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
@@ -52,6 +53,8 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
 
     if event.risk.code == NOT_RESUMED:
         attempt.ignored_checkpoint = True
+    if event.risk.code == CHECKPOINT_DESTROYED and job.script_save and job.script_save.attempt < attempt.number:
+        job.script_save = None
     if event.risk.code == LOOP_NOT_CAPTURED:
         attempt.state_refused = True
     # Some risks say that a part of the restored state, such as the optimizer, differs from the save.

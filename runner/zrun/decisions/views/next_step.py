@@ -4,6 +4,8 @@ Hints are written for a job file, and so say `zrun resume JOB`. A job that was t
 and is continued by repeating that command. `for_torchrun_form` rewrites a hint accordingly.
 """
 
+from typing import Final
+
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
@@ -13,6 +15,11 @@ from zrun.decisions.job.state import Job
 from zrun.decisions.views.checkpoints import saved_view
 from zrun.decisions.views.resuming import describe_point
 from zrun.spec.job import Checkpoint, JobSpec
+
+_DESTROYED_HINT: Final = (
+    "a fault has destroyed the script's only checkpoint while the script overwrote it; move that file away, and "
+    "start over with `zrun launch --fresh`"
+)
 
 
 def next_step(job: Job) -> str | None:
@@ -26,7 +33,7 @@ def next_step(job: Job) -> str | None:
         return OBSERVED
 
     # If the hint only says how to fix the failure, add how to continue from the checkpoint.
-    says_how_to_continue = "zrun resume" in (hint or "") or "--fresh" in (hint or "")
+    says_how_to_continue = any(words in (hint or "") for words in ("zrun resume", "--resume=", "--fresh"))
     if hint and not says_how_to_continue and not job.spec.observe and saved_view(job) is not None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
 
@@ -79,7 +86,16 @@ def _failure_hint(job: Job) -> str | None:
     """What to do about a failed job that a plain `zrun resume` would not fix."""
     if job.state is JobState.FAILED and job.latest_attempt and job.latest_attempt.fatal_risk:
         return job.latest_attempt.fatal_risk.hint or None
-    return (job.incidents[-1].hint or None) if fatal_incident(job) else None
+    if not fatal_incident(job):
+        return None
+    return _DESTROYED_HINT if _has_failed_on_destroyed_file(job) else job.incidents[-1].hint or None
+
+
+def _has_failed_on_destroyed_file(job: Job) -> bool:
+    """Whether the script has failed before its first step, and has saved nothing since its checkpoint was destroyed."""
+    point = find_resume_point(job)
+    is_destroyed = point is not None and point.obstacle is Obstacle.DESTROYED
+    return is_destroyed and job.latest_attempt is not None and not job.latest_attempt.has_trained
 
 
 def fatal_incident(job: Job) -> int | None:

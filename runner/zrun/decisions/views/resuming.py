@@ -27,6 +27,7 @@ _OBSTACLES: Final = {
     Obstacle.EXPORT: "unless the script can resume from {path}, which holds no optimizer state",
     Obstacle.NO_KNOWN_WAY: "unless the script loads {path} by itself",
     Obstacle.IGNORED: "because the last restart did not read the script's checkpoint",
+    Obstacle.DESTROYED: "because a fault has destroyed the script's only checkpoint",
     Obstacle.OBSERVED: "unless the script resumes by itself, because --observe restores nothing",
     Obstacle.NEVER: "unless the script resumes by itself, because checkpoint.resume is never",
 }

@@ -84,6 +84,7 @@ def build_failure(
         measurements=_measurements(worker, report, uses_stack_dump=uses_stack_dump),
         outage=report.get("outage"),
         own_error=report.get("own_error"),
+        conflict=report.get("conflict"),
     )
     return _correct_blamed_data(failure, worker, report)
 

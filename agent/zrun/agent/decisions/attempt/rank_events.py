@@ -188,6 +188,7 @@ def _parse_script_save(note: RankEvent) -> ScriptSave:
         resumable=bool(note.get("resumable", True)),
         how=str(note.get("how") or ""),
         arguments=str(note.get("arguments") or ""),
+        setting=str(note.get("setting") or ""),
         lacks=str(note.get("lacks") or ""),
         is_export=bool(note.get("is_export")),
         lead=note.get("lead", 0),

@@ -14,6 +14,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import file_types, saves
 from zrun.restart.script_saves import latest
 from zrun.restart.script_saves.announcements.message import SaveTerms, announce
+from zrun.restart.script_saves.options import resume_names
 from zrun.restart.script_saves.origin import OriginFinder
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
@@ -37,7 +38,7 @@ class SaveJudge:
         self._tracker = tracker
         self._origin = origin
         self._all_nodes_see_saves = False
-        self._suggested_arguments: str | None = None
+        self._guessed_setting: str | None = None
         self._has_optimizer_state = True
         """Whether the optimizers had any state at the last save. They may be gone by the script's exit."""
 
@@ -70,7 +71,8 @@ class SaveJudge:
         return SaveTerms(
             resumable=way_to_resume is not None,
             how=way_to_resume or "",
-            arguments="" if way_to_resume else self._suggest_arguments(),
+            arguments="" if way_to_resume else self._tracker.handover.suggested_restart_args,
+            setting="" if way_to_resume else self._guess_setting(),
             lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             # With a captured loop, it is unknown whether a restart will choose this save or zrun's own state.
@@ -102,11 +104,11 @@ class SaveJudge:
     def _describe_lack(self, *, is_export: bool) -> str:
         return "the optimizer's state" if is_export and self._has_optimizer_state else ""
 
-    def _suggest_arguments(self) -> str:
+    def _guess_setting(self) -> str:
         # The guess comes from the calling thread's stack, so that of one of zrun's own threads must not be kept.
-        if self._suggested_arguments is None and training_of(self._rank).in_training_thread():
-            self._suggested_arguments = self._tracker.handover.suggest_arguments()
-        return self._suggested_arguments or self._tracker.handover.suggested_restart_args
+        if self._guessed_setting is None and training_of(self._rank).in_training_thread():
+            self._guessed_setting = resume_names.guess_setting()
+        return self._guessed_setting or ""
 
     def _is_shared(self, path: Path) -> bool:
         """Return whether all nodes see this attempt's ledger and `path`. True is cached, to spare further reads."""

@@ -21,6 +21,7 @@ class SaveTerms:
         resumable: zrun knows a way to make the script load it.
         how: That way, in words.
         arguments: A suggestion for `restart.args`, if zrun knows no way.
+        setting: Failing that too, the name by which the script seems to resume.
         lacks: What the save is known not to restore.
         is_export: It has no optimizer state.
         lead: A restart prefers it to zrun's state if it is more than this many steps newer. With None, the job's
@@ -33,6 +34,7 @@ class SaveTerms:
     resumable: bool = True
     how: str = ""
     arguments: str = ""
+    setting: str = ""
     lacks: str = ""
     is_export: bool = False
     lead: int | None = 0

@@ -4,6 +4,7 @@ from collections import defaultdict
 from typing import Final
 
 from zrun.core import env
+from zrun.core.errors import OptionConflict
 from zrun.core.states import FaultClass
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves import own_errors
@@ -14,7 +15,8 @@ FILLED: Final = "option"
 FAILED: Final = "option-failed"
 """A ledger event: the script has not resumed with that value, which may be the `last` of its round.
 
-If the error shows no connection to the value, `place` identifies the lines that have raised it.
+If the error shows no connection to the value, `place` identifies the lines that have raised it. If it names another
+option, that is the `conflict`.
 """
 
 
@@ -70,3 +72,9 @@ def places_of_failures(entries: list[Entry]) -> list[set[str]]:
         if entry["event"] == FAILED:
             places_by_attempt[entry["attempt"]].add(entry.get("place", ""))
     return list(places_by_attempt.values())
+
+
+def last_conflict(entries: list[Entry]) -> OptionConflict | None:
+    """Return the `conflict` of the newest failed try, unless the script has trained since, or its round has ended."""
+    newest = next((entry for entry in reversed(entries) if entry["event"] in {FAILED, "stepped"}), None)
+    return None if newest is None or newest.get("last") else newest.get("conflict")

@@ -1,7 +1,7 @@
 """The names that scripts give their resume setting, and a guess at it for a script that does not use argparse.
 
-The guess comes from the source of the files on the stack. It is only ever suggested to the user: what such a setting
-accepts is unknown, and a wrong value would end a healthy job.
+The guess comes from the source of the files on the stack. It is only ever named to the user, and without a value: what
+such a setting accepts is unknown, and a wrong value would end the job at its first restart.
 """
 
 import re
@@ -33,29 +33,15 @@ _MENTIONS: Final = (
     re.compile(r"""\b(?:args|cfg|conf|config)(?:\[|\.get\()["'](\w+)["']"""),  # cfg["resume"] or cfg.get("resume")
 )
 """The ways in which source code mentions a setting. Each captures its name."""
-_COUNTER_WORD: Final = re.compile(r"epoch|step|iter")
-_HYDRA_OVERRIDE: Final = re.compile(r"\+*[\w.]+=")
-"""Matches the start of an argument in Hydra's syntax, such as `train.lr=0.1` or `+seed=1`."""
 _NOT_THE_SCRIPT: Final = {"zrun", "torch", *sys.stdlib_module_names}
 
 
-def guess_arguments(command_line: list[str]) -> str:
-    """Return an example of `restart.args`, in the syntax of the command line, or "" if the script shows no name."""
-    # A setting such as `resume_epoch` takes a number, and not a checkpoint's path.
-    names = [name for name in _names_in_use() if not _COUNTER_WORD.search(name)]
+def guess_setting() -> str:
+    """Return the name of the setting by which the script seems to resume, or "" if it shows none."""
+    names = list(_names_in_use())
     # Prefer a usual name, then a rarer one, and last the name that Lightning uses.
     likely = (name for pattern in (USUAL, RARER) for name in names if pattern.fullmatch(_last_part(name)))
-    name = next(likely, "ckpt_path" if "ckpt_path" in names else "")
-    if not name:
-        return ""
-
-    has_overrides = any(map(_HYDRA_OVERRIDE.match, command_line))
-    has_options = any(word.startswith("--") for word in command_line)
-    # A program may import Hydra and still parse its options itself.
-    runs_in_hydra = any(frame.f_globals.get("__name__") == "hydra.main" for frame, _ in traceback.walk_stack(None))
-    if runs_in_hydra or (has_overrides and not has_options):
-        return f"{name}={{checkpoint}}"
-    return f"--{name} {{checkpoint}}"
+    return next(likely, "ckpt_path" if "ckpt_path" in names else "")
 
 
 def _last_part(name: str) -> str:

@@ -18,13 +18,14 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.core.errors import ZrunError, message_of
+from zrun.core.errors import OptionConflict, ZrunError, message_of
 from zrun.core.ipc.heartbeat import Flag
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import refused_classes
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
 from zrun.restart.script_saves.options import outcomes
+from zrun.restart.script_saves.options.conflicts import Conflicts
 from zrun.watch.errors.outages import find_outage_of
 from zrun.watch.rank.context import RankContext
 
@@ -59,6 +60,8 @@ class OptionTrial:
         """The number of candidate values."""
         self._lacks_file = False
         """The script has opened the checkpoint, and then not found a file."""
+        self.conflicts = Conflicts()
+        """The script's other options, one of which it may refuse beside the resume option."""
 
     @cached_property
     def _outcomes(self) -> list[TryOutcome]:
@@ -107,7 +110,7 @@ class OptionTrial:
         place = self._place_if_unexplained(error)
         is_last = not self._has_another_value and not self._may_repeat_first_value(place)
         summary = f"the script did not resume with {self._filled}: {outcome}"
-        return self._refuse(ZrunError, summary, is_last=is_last, place=place)
+        return self._refuse(ZrunError, summary, is_last=is_last, place=place, conflict=self.conflicts.find(error))
 
     def _has_opened(self) -> bool:
         entries = [entry for entry in self._ledger.read() if entry["attempt"] == self._rank.attempt]
@@ -195,19 +198,30 @@ class OptionTrial:
         summary = f"the script did not resume with {self._filled}: it began training without reading the checkpoint"
         return self._refuse(ResumeRiskError, summary, is_last=False)
 
-    def _refuse(self, error_class: type[ZrunError], summary: str, *, is_last: bool, place: str = "") -> ZrunError:
+    def _refuse(
+        self,
+        error_class: type[ZrunError],
+        summary: str,
+        *,
+        is_last: bool,
+        place: str = "",
+        conflict: OptionConflict | None = None,
+    ) -> ZrunError:
         """Record that this value has failed, and return the error that ends the attempt.
 
         After the last value, a job falls back to zrun's state, or starts over if the save lacks the optimizer's state
         or may be cut off. Otherwise it fails, and keeps its checkpoint.
         """
         is_final = is_last and not self._can_go_on_without()
+        # The script may have checked this value before it came to the option that an earlier try's error has named.
+        conflict = conflict or outcomes.last_conflict(self._entries)
         error = error_class(summary, self._ask_for_arguments() if is_final else "")
+        error.conflict = conflict
         error.code = ErrorCode.OPTION_EXHAUSTED if is_final else ErrorCode.OPTION_REFUSED
 
         if is_last and not is_final:
             self._ledger.append(OPTION_GIVEN_UP)
-        self._ledger.append(outcomes.FAILED, last=is_last, place=place)
+        self._ledger.append(outcomes.FAILED, last=is_last, place=place, conflict=conflict)
         self._filled = ""
         return error
 
@@ -237,10 +251,11 @@ class OptionTrial:
 
     def for_worker(self) -> dict[str, Any]:
         """Return the trial's state, for `adopt` in a process that the script starts."""
-        return {"_filled": self._filled, "_try": self._try, "_count": self._count}
+        return {"_filled": self._filled, "_try": self._try, "_count": self._count, "conflicts": self.conflicts}
 
     def adopt(self, inherited: dict[str, Any], checkpoint: Checkpoint | None) -> None:
         self._filled = inherited["_filled"]
         self._try = inherited["_try"]
         self._count = inherited["_count"]
+        self.conflicts = inherited["conflicts"]
         self._checkpoint = checkpoint

@@ -102,10 +102,14 @@ def _switch_on(action: argparse.Action) -> str | None:
 
 
 def suggest_arguments(action: argparse.Action) -> str:
-    """Return what the user might put into `restart.args`, such as `--resume {checkpoint}`."""
+    """Return `restart.args` such as `--resume {checkpoint}`, or "" if the parser would not accept zrun's guess."""
     if action.nargs == 0:
         return spelling_of(action)
-    return f"{spelling_of(action)} {_switch_on(action) or _placeholder(action)}"
+    if action.nargs not in (None, "?", "*", "+", 1):
+        return ""
+    keywords = (str(choice) for choice in action.choices or () if str(choice) in KEYWORDS)
+    value = _switch_on(action) or next(keywords, _placeholder(action) if action.choices is None else "")
+    return f"{spelling_of(action)} {value}" if value else ""
 
 
 def _takes_number(action: argparse.Action) -> bool:

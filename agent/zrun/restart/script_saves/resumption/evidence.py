@@ -163,6 +163,8 @@ class ResumeEvidence:
 
     def find_ignored_checkpoint(self) -> Path | None:
         """Return the newest checkpoint that the script could have read."""
+        if self._handover.has_lost_checkpoint:
+            return None
         newest_first = []
         for path in reversed(self.checkpoints):
             # A file that this attempt has replaced or deleted was still there when the script could have resumed.

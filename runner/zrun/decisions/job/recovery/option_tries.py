@@ -4,6 +4,8 @@ from typing import Final
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
+from zrun.core.errors import OptionConflict
+from zrun.core.resume_advice import spell_restart_args
 from zrun.decisions.job.state import Incident, Job
 
 _RETRIED: Final = (ErrorCode.OPTION_REFUSED, ErrorCode.SET_UP_RETRIED, ErrorCode.STALE_READ)
@@ -34,6 +36,21 @@ def describe_tries(job: Job, last: Incident) -> str:
             first_line = (failure.message or "").partition("\n")[0]
             return f"{reason}; in attempt {incident.attempt}{place}, {first_line}"
     return reason
+
+
+def advise_on_conflict(job: Job, conflict: OptionConflict) -> str:
+    """Say how the job goes on without the option that the script's error has named."""
+    option = conflict["option"]
+    finding = f"the script's error names {option}. If the script cannot resume with that option"
+    is_command = job.spec is not None and job.spec.torchrun is not None
+    resume = f"add --resume={job.job} after `zrun`" if is_command else f"run `zrun launch --resume={job.job} FILE`"
+    if not conflict["restart_args"]:
+        return f"{finding}, leave it out, and {resume}"
+
+    arguments = spell_restart_args(conflict["restart_args"], is_command=is_command)
+    # `for_torchrun_form` turns the first into the user's own command.
+    remedy = f"run `zrun resume {arguments}`" if is_command else f"set `{arguments}` in the job file, and {resume}"
+    return f"{finding}, {remedy}. If it rejects an empty value too, leave {option} out instead"
 
 
 def _tries_until(job: Job, last: Incident) -> list[Incident]:

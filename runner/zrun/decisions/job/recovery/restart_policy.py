@@ -16,7 +16,7 @@ from zrun.decisions.job.recovery.batch_strikes import steps_to_synchronize
 from zrun.decisions.job.recovery.budgets import decide_by_budget
 from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.lasting_failures import decide_by_blame
-from zrun.decisions.job.recovery.option_tries import describe_tries, find_failure
+from zrun.decisions.job.recovery.option_tries import advise_on_conflict, describe_tries, find_failure
 from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, describe_end_of_wait
 from zrun.decisions.job.recovery.restart_rules import Match, first_match
 from zrun.decisions.job.recovery.retry_save import ended_in_retry_save
@@ -232,8 +232,9 @@ def _decide_for_resume_option(job: Job, incident: Incident) -> Decision | None:
     if failure := find_failure(incident, ErrorCode.CLASS_REFUSED):
         hint = _CLASS_HINT.format(at=f" at {failure.where}" if failure.where else "")
         return Decision(restart=False, reason="not retried: the load would fail again", hint=hint)
-    if _has_code(incident, ErrorCode.OPTION_EXHAUSTED):
-        return Decision(restart=False, reason=describe_tries(job, incident), hint=_OPTION_HINT)
+    if failure := find_failure(incident, ErrorCode.OPTION_EXHAUSTED):
+        hint = advise_on_conflict(job, failure.conflict) if failure.conflict else _OPTION_HINT
+        return Decision(restart=False, reason=describe_tries(job, incident), hint=hint)
     # At the limit, the failure counts as an ordinary crash, and so uses a restart.
     refused_values = sum(_has_code(other, ErrorCode.OPTION_REFUSED) for other in job.incidents[-_MAX_OPTION_TRIES:])
     if _has_code(incident, ErrorCode.OPTION_REFUSED) and refused_values < _MAX_OPTION_TRIES:

@@ -16,6 +16,7 @@ state. `job.script_save` is the script's newest save, with the attempt that has 
 from dataclasses import dataclass
 from typing import Final
 
+from zrun.core.diagnosis.risks import CHECKPOINT_DESTROYED
 from zrun.core.resume_advice import advise_on_unused_save
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.decisions.job.recovery.script_saves import Use, has_loaded_since, use_of_script_save
@@ -187,8 +188,10 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
     elif save is not None:
         obstacle = Obstacle.IGNORED if use is Use.IGNORED else Obstacle.NO_KNOWN_WAY
         advice = advise_on_unused_save(
-            save.arguments, has_restart_args=bool(spec.restart.args), is_command=spec.torchrun is not None
+            save.arguments, save.setting, has_restart_args=bool(spec.restart.args), is_command=spec.torchrun is not None
         )
+    elif any(risk.code == CHECKPOINT_DESTROYED for risk in job.resume_risks):
+        obstacle = Obstacle.DESTROYED
     elif protection.loop == "no-optimizer":
         obstacle = Obstacle.NO_OPTIMIZER
         advice = "If the script can resume by itself, make its command do so."
