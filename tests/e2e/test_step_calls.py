@@ -10,7 +10,8 @@ from tests.e2e.conftest import SCRIPTS, ZRUN, Job
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
-LIMITS = [("loop", 160), ("session", 245), pytest.param("trainer", 320, marks=pytest.mark.extended)]
+LIMITS = [("loop", 176), ("session", 270), pytest.param("trainer", 352, marks=pytest.mark.extended)]
+"""They have about 10 % of headroom, so that a fix may add a few calls, but not a hook on each layer."""
 
 
 @pytest.fixture
