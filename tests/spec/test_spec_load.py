@@ -307,3 +307,16 @@ def test_a_rule_for_bad_losses_that_says_nothing_is_refused(tmp_path: Path, line
         load(tmp_path, GOOD + f"data: {{on_bad_loss: {line}}}\n")
     assert len(caught.value.problems) == 1
     assert "job.yaml:3:" in caught.value.problems[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "default"), [("setup", "30m"), ("first_step", "1800s"), ("save", "30m"), ("min_step", "2s")]
+)
+def test_a_limit_that_is_set_to_its_default_stays_set_and_no_other_becomes_so(tmp_path, name, default):
+    file = tmp_path / "job.yaml"
+    file.write_text(GOOD)
+    assert "explicit_defaults" not in spec_to_dict(load_job(file))["watchdog"]
+    spec = load_job(file, overrides=[f"watchdog.{name}={default}"])
+    file.write_text(to_yaml(spec))
+    for loaded in (spec, spec_from_dict(spec_to_dict(spec)), load_job(file)):
+        assert list(filter(loaded.watchdog.is_set, ("setup", "first_step", "save", "min_step", "step"))) == [name]

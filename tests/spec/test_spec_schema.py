@@ -79,7 +79,8 @@ def test_the_table_covers_every_attribute_of_the_job() -> None:
     assert attributes(JOB) | {"allow_changed", "torchrun", "active_python"} == set(JobSpec.__struct_fields__)
     for one in JOB.fields:
         if isinstance(one.kind, Block):
-            assert attributes(one.kind) == set(one.kind.struct.__struct_fields__), one.name  # type: ignore[attr-defined]
+            derived = {"explicit_defaults"} if one.name == "watchdog" else set()
+            assert attributes(one.kind) | derived == set(one.kind.struct.__struct_fields__), one.name  # type: ignore[attr-defined]
 
 
 def test_every_field_is_described_and_only_name_and_run_are_required() -> None:

@@ -99,6 +99,26 @@ class Match(Block):
         }
 
 
+class WatchdogBlock(Block):
+    """Tells a limit that the job sets to its default from one that it leaves out. zrun may cut only the latter."""
+
+    def collect(self, node: Node, path: str, problems: Problems) -> Any:
+        values = super().collect(node, path, problems)
+        if values is not BAD:
+            values["explicit_defaults"] = [
+                name for name in job.LIMITS_WITH_DEFAULTS if values.get(f"{name}_s") == self.default(self.by_name[name])
+            ]
+        return values
+
+    def show(self, value: Any) -> Any:
+        """Omit the limits that the job leaves out, which would count as set when the result is loaded."""
+        shown = super().show(value)
+        for name in job.LIMITS_WITH_DEFAULTS:
+            if getattr(value, f"{name}_s") is not None and not value.is_set(name):
+                del shown[name]
+        return shown
+
+
 STANDBY: Final = Block(
     job.Standby,
     (
@@ -179,7 +199,7 @@ PLACEMENT: Final = Block(
     ),
 )
 
-WATCHDOG: Final = Block(
+WATCHDOG: Final = WatchdogBlock(
     job.Watchdog,
     (
         Field("enabled", BOOLEAN, "Watch every rank for hangs."),

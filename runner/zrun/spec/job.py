@@ -16,6 +16,8 @@ NODE_CHECK_S: Final = 60.0
 GATHER_S: Final = 5.0
 STOP_GRACE_S: Final = 120.0
 OUTAGE_WAIT_S: Final = 1800.0
+LIMITS_WITH_DEFAULTS: Final = ("setup", "first_step", "min_step", "save")
+"""The watchdog's limits whose default is not `auto`."""
 
 
 class _Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -79,6 +81,13 @@ class Watchdog(_Data, frozen=True):
     replace_straggler_s: float | None = None
     """For `node_check_s` and `replace_straggler_s`, None means off."""
     node_check_at_start: bool = False
+    explicit_defaults: list[str] = []
+    """Those of LIMITS_WITH_DEFAULTS that the job sets to their default."""
+
+    def is_set(self, name: str) -> bool:
+        """Whether the job has chosen a duration for this field, such as `save`, even if that equals the default."""
+        seconds = getattr(self, f"{name}_s")
+        return seconds is not None and (name in self.explicit_defaults or seconds != getattr(Watchdog(), f"{name}_s"))
 
 
 class Rule(_Data, frozen=True):
@@ -438,6 +447,8 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
         del fields["active_python"]  # older releases refuse a field that they do not know
     if spec.restart.outage_wait_s == OUTAGE_WAIT_S:
         del fields["restart"]["outage_wait_s"]
+    if not spec.watchdog.explicit_defaults:
+        del fields["watchdog"]["explicit_defaults"]
     if spec.torchrun is not None and not spec.is_task:
         del fields["torchrun"]["is_task"]
     if spec.torchrun is not None and not spec.is_shell_line:

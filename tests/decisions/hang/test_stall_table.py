@@ -182,6 +182,7 @@ def test_a_session_whose_server_pauses_for_a_minute_at_random_steps_is_restarted
         (Watchdog(patience_s=20.0), "idle", Phase.SAVE, 30 * MINUTE + 20),
         (Watchdog(patience_s=900.0), "kernel", Phase.STEP, 902),
         (Watchdog(save_s=3600.0), "idle", Phase.SAVE, 3600),
+        (Watchdog(explicit_defaults=["save"]), "idle", Phase.SAVE, 30 * MINUTE),
         (Watchdog(save_s=3600.0), "kernel", Phase.SAVE, 3600),
         (Watchdog(step_s=1200.0), "kernel", Phase.STEP, 1200),
         (Watchdog(collective_s=400.0), "kernel", Phase.STEP, 400),

@@ -71,7 +71,7 @@ class RankObserver:
         self.debugged_step = -1
         """The latest step with a debugger prompt. Its duration, reported during the next step, is not learned."""
         self._limits = limits
-        self._setup_is_explicit = watchdog.setup_s != Watchdog().setup_s
+        self._setup_is_explicit = watchdog.setup_s is None or watchdog.is_set("setup")
 
     @property
     def first_step(self) -> int:

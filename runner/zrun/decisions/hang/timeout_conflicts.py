@@ -56,8 +56,8 @@ def check_job_timeouts(spec: JobSpec) -> list[str]:
             "includes compilation and allocation; set step <= first_step"
         )
 
-    # Here and below, a setting that still has its default value gets no warning.
-    if step_s is not None and watchdog.min_step_s > step_s and watchdog.min_step_s != Watchdog().min_step_s:
+    # Here and below, a setting that the job leaves out gets no warning.
+    if step_s is not None and watchdog.min_step_s > step_s and watchdog.is_set("min_step"):
         warnings.append(
             f"watchdog.min_step ({format_seconds(watchdog.min_step_s)}) has no effect when "
             f"watchdog.step ({format_seconds(step_s)}) "
@@ -84,21 +84,9 @@ def check_job_timeouts(spec: JobSpec) -> list[str]:
 
 
 def _explicit_timeouts(watchdog: Watchdog) -> list[tuple[str, float]]:
-    """Return the timeouts that the job file sets to a value other than the default."""
-    defaults = Watchdog()
-    values_and_defaults = {
-        "setup": (watchdog.setup_s, defaults.setup_s),
-        "first_step": (watchdog.first_step_s, defaults.first_step_s),
-        "step": (watchdog.step_s, None),
-        "eval": (watchdog.eval_s, None),
-        "save": (watchdog.save_s, defaults.save_s),
-        "patience": (watchdog.patience_s, None),
-    }
-    timeouts = [
-        (name, value)
-        for name, (value, default) in values_and_defaults.items()
-        if value is not None and value != default
-    ]
+    """Return the timeouts that the job file sets."""
+    names = ("setup", "first_step", "step", "eval", "save", "patience")
+    timeouts = [(name, getattr(watchdog, f"{name}_s")) for name in names if watchdog.is_set(name)]
     return timeouts + [(f"phases.{name}", seconds) for name, seconds in watchdog.phases_s.items()]
 
 

@@ -33,7 +33,6 @@ _PAUSE_PREFIX: Final = "pause:"
 _RECENT_STEPS: Final = 256
 """The number of step samples retained; about one is taken per second."""
 _RECENT_PAUSES: Final = 8
-_DEFAULTS: Final = Watchdog()
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,17 +130,19 @@ class Limits:
 
         match phase:
             case Phase.BOOT | Phase.SETUP:
-                return _configured_limit("setup", watchdog.setup_s)
+                return self._configured_limit("setup", watchdog.setup_s)
             case Phase.FIRST_STEP:
-                return _configured_limit("first_step", watchdog.first_step_s)
+                return self._configured_limit("first_step", watchdog.first_step_s)
             case Phase.STEP:
                 return self._step_limit(warm)
             case Phase.SAVE | Phase.EVAL:
                 name, seconds = ("save", watchdog.save_s) if phase is Phase.SAVE else ("eval", watchdog.eval_s)
-                return self._learned_phase_limit(phase, name) if seconds is None else _configured_limit(name, seconds)
+                if seconds is None:
+                    return self._learned_phase_limit(phase, name)
+                return self._configured_limit(name, seconds)
             case Phase.EXIT | Phase.DONE:
                 why = "then a suspect, which is killed after 10 min without work"
-                return _configured_limit("exit", watchdog.exit_s, EXIT_S, why)
+                return self._configured_limit("exit", watchdog.exit_s, EXIT_S, why)
             case Phase.OWN:
                 if own in watchdog.phases_s:
                     return Limit(own, watchdog.phases_s[own], "watchdog.phases", is_set=True)
@@ -161,6 +162,13 @@ class Limits:
         # The last row, which has no phase name, stands for the custom phases that have not been seen yet.
         return rows + [self.of(Phase.OWN, own=name) for name in learned_names] + [self.of(Phase.OWN)]
 
+    def _configured_limit(
+        self, name: str, seconds: float | None, automatic_s: float = UNSEEN_S, why: str = "fixed for this phase"
+    ) -> Limit:
+        if seconds is None:
+            return Limit(name, automatic_s, f"auto: {why}")
+        return Limit(name, seconds, f"watchdog.{name}", is_set=self._watchdog.is_set(name))
+
     def _slowest_recent_step_s(self) -> float:
         return max(self._steps, default=self._previous_step_s)
 
@@ -178,7 +186,7 @@ class Limits:
         # The three results differ only in their explanation of which bound has decided.
         if seconds == watchdog.min_step_s:
             source = f"watchdog.min_step; recent steps took at most {format_seconds(slowest)}"
-            return Limit("step", seconds, source, is_set=seconds != _DEFAULTS.min_step_s)
+            return Limit("step", seconds, source, is_set=watchdog.is_set("min_step"))
         if seconds == floor:
             return Limit("step", seconds, "learned: the job has recovered from pauses of this length")
         return Limit(
@@ -187,7 +195,7 @@ class Limits:
 
     def _early_step_limit(self, floor: float, is_warming_up: bool) -> Limit:
         """Return the step timeout before this attempt has typical timings, capped at `first_step`."""
-        ceiling = _configured_limit("first_step", self._watchdog.first_step_s).seconds
+        ceiling = self._configured_limit("first_step", self._watchdog.first_step_s).seconds
         if self._previous_step_s:
             slowest = max(self._previous_step_s, self._previous_warm_s)
             early_floor = WARM_FLOOR_S
@@ -223,14 +231,6 @@ def _key(phase: Phase, own: str) -> str:
 
 def format_seconds(seconds: float) -> str:
     return f"{round(seconds, 3 if seconds < 10 else 1):g} s"
-
-
-def _configured_limit(
-    name: str, seconds: float | None, automatic_s: float = UNSEEN_S, why: str = "fixed for this phase"
-) -> Limit:
-    if seconds is None:
-        return Limit(name, automatic_s, f"auto: {why}")
-    return Limit(name, seconds, f"watchdog.{name}", is_set=seconds != getattr(_DEFAULTS, f"{name}_s"))
 
 
 def _scale_and_clamp(slowest: float, floor: float) -> float:
