@@ -2,17 +2,13 @@
 
 An idle suspect gets about as long as a restart would cost (`restart_patience_s`), and one that works gets the
 collective timeout (`full_patience_s`). A graceful stop uses `patience_s` and `idle_patience_s`.
-
-The branches for a policy before V2 exist only to replay the journals of zrun 0.1.0.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from zrun.core.states import FaultClass
 from zrun.decisions.hang.collective_timeout import DEFAULT_S
-from zrun.decisions.policy import Policy
 
 if TYPE_CHECKING:  # the agent imports only a constant from here
     from zrun.decisions.events import Suspected
@@ -27,8 +23,6 @@ Scripts are written to get by with torch's default timeout for NCCL, so without 
 """
 _GIL_FACTOR: Final = 2.0
 """Multiplies the patience for a rank in a native call that holds the GIL, because such calls often do return."""
-_V1_REPEATED_S: Final = 120.0
-"""Under the first policy version, the minimum for a stall that has also ended the previous attempt."""
 
 
 def patience_s(job: Job, *, own_code: bool = False) -> float:
@@ -40,16 +34,12 @@ def patience_s(job: Job, *, own_code: bool = False) -> float:
     """
     if (explicit := _explicit_s(job)) is not None:
         return explicit
-    learned = 3.0 * job.longest_pause_s
-    if job.policy < Policy.V2 and job.pauses >= 2:  # that version dropped the 30 s after two recovered pauses
-        return learned
-    least = NCCL_TIMEOUT_S if own_code else PATIENCE_S
-    return max(least, learned)
+    return max(NCCL_TIMEOUT_S if own_code else PATIENCE_S, 3.0 * job.longest_pause_s)
 
 
 def is_adaptive(job: Job) -> bool:
     """Return whether zrun chooses the patience for each suspicion, because the user has set none."""
-    return job.policy >= Policy.V2 and _explicit_s(job) is None
+    return _explicit_s(job) is None
 
 
 def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
@@ -58,9 +48,6 @@ def idle_patience_s(job: Job, event: Suspected, now: float) -> float:
         return explicit
 
     factor = _GIL_FACTOR if event.kind == "gil-held" else 1.0
-    if job.policy < Policy.V2:
-        return factor * max(patience_s(job), _V1_REPEATED_S if ended_here_before(job, event) else 0.0)
-
     learned_s = min(factor * patience_s(job), full_patience_s(job, event))
     return max(learned_s, restart_patience_s(job, event, now - event.blind_s))
 
@@ -79,26 +66,10 @@ def full_patience_s(job: Job, event: Suspected) -> float:
     This is `watchdog.collective` if set, or else the script's collective timeout, but at least 10 minutes. A shorter
     timeout in the script matters only if other ranks wait for the suspect, and the hang detector reports that itself.
     """
-    if job.policy < Policy.V2:
-        return NCCL_TIMEOUT_S
     explicit = job.spec.watchdog.collective_s if job.spec is not None else None
     # The event's timeout is 0 if it is unknown. DEFAULT_S is torch's default of 30 minutes.
     timeout = explicit or max(event.timeout_s or DEFAULT_S, NCCL_TIMEOUT_S)
     return max(timeout, _explicit_s(job) or 0.0)
-
-
-def ended_here_before(job: Job, event: Suspected) -> bool:
-    """Return whether the previous attempt was ended for an unproved hang, at this step or a later one."""
-    # An incident's `suspicion` stays true only if it has not ended the attempt.
-    previous = [
-        incident for incident in job.incidents if incident.attempt == job.attempt - 1 and not incident.suspicion
-    ]
-    stalls = [
-        incident.suspected
-        for incident in previous
-        if incident.fault is FaultClass.HANG and incident.suspected is not None
-    ]
-    return any(not stall.provable and (event.step or 0) <= (stall.step or 0) for stall in stalls)
 
 
 def _restart_cost_s(job: Job, event: Suspected, stalled_at: float) -> float:

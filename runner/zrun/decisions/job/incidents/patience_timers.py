@@ -3,61 +3,33 @@
 1. The suspect is idle. PATIENCE starts, with perhaps 30 s.
 2. It shows work. PATIENCE is cancelled, and BUSY starts, with perhaps 30 minutes.
 3. It is idle again. BUSY runs on, and PATIENCE continues with what was left of it (`patience_left_s`).
-
-Before policy V10, the automatic (*adaptive*) patience used them too, and started over after work.
 """
 
-from zrun.decisions.events import Suspected
-from zrun.decisions.hang.patience import full_patience_s, idle_patience_s, is_adaptive
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Incident
 
 
-def start_timer(context: EventContext, incident: Incident, event: Suspected) -> None:
-    if event.busy:
-        start_busy_timer(context, incident, event, "it appears to be working")
-    else:
-        _start_patience_timer(context, incident, event)
-
-
-def _start_patience_timer(context: EventContext, incident: Incident, event: Suspected) -> None:
-    job = context.job
-    if PATIENCE not in job.timers:
-        paused_patience_s = incident.patience_left_s
-        context.set_timer(
-            PATIENCE, idle_patience_s(job, event, context.now) if paused_patience_s is None else paused_patience_s
-        )
-    _report_wait(context, incident, event, "not proved", "patience")
-
-
-def start_busy_timer(context: EventContext, incident: Incident, event: Suspected, reason: str) -> None:
-    """Replace the PATIENCE timer with the longer BUSY timer, which is left as it is if it runs already."""
+def start_timer(context: EventContext, incident: Incident, *, is_busy: bool, idle_s: float, busy_s: float) -> None:
+    """Start the timer for what the suspect does now. One that runs already is left as it is."""
     timers = context.job.timers
-    if PATIENCE in timers and not is_adaptive(context.job):
-        incident.patience_left_s = max(0.0, timers[PATIENCE] - context.now)
-    context.cancel_timers(PATIENCE)
-    if BUSY not in timers:
-        context.set_timer(BUSY, full_patience_s(context.job, event))
-    _report_wait(context, incident, event, reason, "patience" if is_adaptive(context.job) else "collective")
+    if is_busy:
+        if PATIENCE in timers:
+            incident.patience_left_s = max(0.0, timers[PATIENCE] - context.now)
+        context.cancel_timers(PATIENCE)
+        if BUSY not in timers:
+            context.set_timer(BUSY, busy_s)
+        announce_wait(context, incident, timers[BUSY], "it appears to be working", "collective")
+        return
 
-
-def _report_wait(context: EventContext, incident: Incident, event: Suspected, reason: str, setting: str) -> None:
-    """Say when the attempt ends: at the first timer, or at the collective timeout of the ranks that wait.
-
-    `setting` is the field of `watchdog` with which the user can change the wait.
-    """
-    job = context.job
-    deadlines = [job.timers[name] for name in (PATIENCE, BUSY) if name in job.timers]
-    # The collective timeout runs from the last progress, which was `detected_s` before the incident opened.
-    timeout_at = incident.opened_at - (incident.detected_s or 0.0) + event.timeout_s
-    if event.collective and is_adaptive(job) and timeout_at > context.now:
-        deadlines.append(timeout_at)
-
-    announce_wait(context, incident, min(deadlines), reason, setting)
+    if PATIENCE not in timers:
+        context.set_timer(PATIENCE, idle_s if incident.patience_left_s is None else incident.patience_left_s)
+    deadline = min(timers[name] for name in (PATIENCE, BUSY) if name in timers)
+    announce_wait(context, incident, deadline, "not proved", "patience")
 
 
 def announce_wait(context: EventContext, incident: Incident, deadline: float, reason: str, setting: str) -> None:
+    """Say when the attempt ends. `setting` is the field of `watchdog` with which the user can change the wait."""
     wait = max(0.0, deadline - incident.opened_at)  # not what is left, because the text is read later
     context.set_reason(
         f"suspected: {incident.headline}; {reason}, waiting "

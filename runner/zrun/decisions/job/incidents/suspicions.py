@@ -12,7 +12,7 @@ from msgspec import structs
 from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
-from zrun.decisions.hang.patience import is_adaptive
+from zrun.decisions.hang.patience import full_patience_s, is_adaptive, patience_s
 from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.context import EventContext
@@ -75,7 +75,7 @@ def _end_or_wait(context: EventContext, incident: Incident, event: Suspected) ->
     elif is_adaptive(job) or stall.is_early:
         _wait_until_deadline(context, incident, event, stall)
     else:
-        start_timer(context, incident, event)
+        start_timer(context, incident, is_busy=event.busy, idle_s=patience_s(job), busy_s=full_patience_s(job, event))
 
 
 def _wait_until_deadline(context: EventContext, incident: Incident, event: Suspected, stall: Stall) -> None:
