@@ -198,10 +198,8 @@ class Attempt:
         pids = {worker.rank: worker.pid for worker in living}
         self.reported_heartbeats.sample(pids, time.monotonic())
         self.oom_watch.sample(pids, time.time())
-        if not takes_stacks:
-            return
-        self.stack_sampler.resample_suspects(living)
-        self.stack_sampler.watch_start(living, has_spawned_group=bool(self.reported_group))
+        if takes_stacks:
+            self.stack_sampler.resample_suspects(living)
 
     def measure_cleanup(self, living: Sequence[WorkerRecord]) -> WorkMeasured | None:
         """Return what these ranks have done lately, if a measurement is due."""

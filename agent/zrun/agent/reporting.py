@@ -136,9 +136,7 @@ def build_job_report(
         persisted=state.persist_result,
         disposable=record.disposable_steps,
         usage=attempt.growth_monitor.usage if attempt is not None else None,
-        findings=[*attempt.growth_monitor.findings, *attempt.stack_sampler.idle_start.findings]
-        if attempt is not None
-        else [],
+        findings=list(attempt.growth_monitor.findings) if attempt is not None else [],
     )
 
 

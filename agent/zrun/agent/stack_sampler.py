@@ -8,12 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.agent.decisions.idle_start import IdleStart, StartingRank, is_before_steps
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.launch.torchrun import users_code
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor, moved_at
-from zrun.agent.monitor.stack_activity import place_of
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.ipc.heartbeat import Flag, Phase
@@ -49,8 +47,6 @@ class StackSampler:
         self._spec = spec
         self._watched = watched
         self._targets = targets
-        self.idle_start = IdleStart()
-        """Decides when to tell the user that ranks stand idle before their first step."""
         self.stall_lines: dict[int, str] = {}
         """The line of each rank that has made no progress for long. Such a rank need not be a suspect."""
         self._stalls: dict[int, _Stall] = {}
@@ -113,29 +109,6 @@ class StackSampler:
         except OSError:
             return  # a rank with an unreadable dump does not count as busy
         self._watched().stack_activity.record(stacks, self._watched().read(), time.monotonic())
-
-    def watch_start(self, living: Sequence[WorkerRecord], *, has_spawned_group: bool) -> None:
-        """Take the stacks of ranks that stand idle before their first step."""
-        if not self._spec.watchdog.enabled or self._is_busy:
-            return
-
-        heartbeats = [worker.heartbeat for worker in living if worker.heartbeat is not None]
-        # The list stays empty unless every rank has a heartbeat and is still before its first step. A script that has
-        # spawned its own ranks is expected to stand idle while they train.
-        starting_ranks = []
-        if not has_spawned_group and len(heartbeats) == len(living) and all(map(is_before_steps, heartbeats)):
-            working = self._watched().working_ranks()
-            starting_ranks = [
-                StartingRank(beat.rank, place_of(beat), beat.rank in working, beat.in_collective) for beat in heartbeats
-            ]
-
-        if idle := self.idle_start.look(starting_ranks, time.monotonic()):
-            chosen = self._targets(worker for worker in living if worker.rank in idle)
-            self._sampling = asyncio.get_running_loop().create_task(self._name_idle_ranks(chosen))
-
-    async def _name_idle_ranks(self, targets: list[DumpTarget]) -> None:
-        with contextlib.suppress(OSError):
-            self.idle_start.create_finding(await self._find_lines(targets))
 
     async def _find_lines(self, targets: list[DumpTarget]) -> dict[int, str]:
         """Return where each rank stands: at a line of the user's code, or else in a library's function."""

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 from zrun.coordinator import quick_check
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.slowness import check_stragglers
+from zrun.coordinator.slowness import check_stragglers, report_findings
 from zrun.coordinator.stop_deadline import check_deadline, check_unknown_deadline
 from zrun.coordinator.suspicions import by_rank, clear_suspicion, is_new, with_context
 from zrun.core.ipc.group_position import GroupPosition
@@ -26,6 +26,7 @@ from zrun.decisions.hang.timeout_conflicts import check_collective_timeout
 from zrun.decisions.job.state import LARGE_NODES, AttemptRecord
 from zrun.decisions.root_cause.disagreement import KINDS_WITH_PATHS
 from zrun.decisions.transitions import LEAVING, TRAINING
+from zrun.decisions.views.stall import start_finding
 from zrun.wire.report import JobReport
 
 _Value = TypeVar("_Value")
@@ -82,6 +83,7 @@ def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) ->
     # The journal may hold a suspicion from before the coordinator's restart, which this detector has not confirmed.
     if detector.active_suspicion is None and now - watch.detector_started_at >= SETTLED_S:
         clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
+    report_findings(cluster, job, current.number, [start_finding(detector.active_suspicion, watch.stall_lines)])
 
     check_stragglers(cluster, job, rows, node_of_rank, reports)
     # Store the durations that the detector has learned, so that a later detector can start from them.

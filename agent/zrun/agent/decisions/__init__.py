@@ -6,6 +6,5 @@ start.py, finish.py, stop.py and others. Each examines the state, and appends th
 `state.pending_actions`.
 
 The agent consults the rest directly: partition.py about its lease, memory_budget.py about host memory, growth/ about
-leaks, mirror_pace.py and mirror_placement.py about mirrors, idle_start.py about a stalled set-up, and pace.py about how
-often to poll.
+leaks, mirror_pace.py and mirror_placement.py about mirrors, and pace.py about how often to poll.
 """

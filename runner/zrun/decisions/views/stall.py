@@ -14,11 +14,13 @@ from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Job
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.decisions.views.schema import StallStatus
+from zrun.wire.findings import Finding
 
 LINK_CHECKS: Final = (
     "check the links between the ranks: run with NCCL_DEBUG=INFO, set NCCL_SOCKET_IFNAME (or GLOO_SOCKET_IFNAME), "
     "and try NCCL_P2P_DISABLE=1 or NCCL_IB_DISABLE=1"
 )
+_START_STALLED: Final = "start-stalled"
 _ACTIVITIES: Final = {
     Activity.IDLE: "it is idle",
     Activity.BUSY: "it is busy",
@@ -62,6 +64,18 @@ def stall_view(
         "why_not_ended": (reason or why_never(stall)) if ends_in_s is None else None,
         "hint": LINK_CHECKS if stall.in_first_collective else None,
     }
+
+
+def start_finding(suspicion: Suspected | None, lines: Mapping[int, str]) -> Finding:
+    """Return the finding that suspects are idle before their first step, or its withdrawal."""
+    stall = suspicion.stall if suspicion is not None else None
+    is_idle_start = stall is not None and stall.before_steps and not stall.activity.is_work
+    if suspicion is None or not is_idle_start or suspicion.ranks[0] not in lines:
+        return Finding("slow", _START_STALLED, "", over=True)
+    who = format_ranks_with(suspicion.ranks, "has", "have")
+    text = f"before the first step, {who} been idle for {suspicion.blind_s:.0f} s at {lines[suspicion.ranks[0]]}"
+    hint = "`zrun stacks` shows the whole stack; look for a lock, a server or a prompt."
+    return Finding("slow", _START_STALLED, text, hint=hint, evidence={"ranks": list(suspicion.ranks)})
 
 
 def _announced_deadline(job: Job, event: Suspected, stall: Stall) -> float:
