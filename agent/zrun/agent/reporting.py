@@ -24,7 +24,7 @@ from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.core.ipc.rows import pack_rows
 from zrun.core.ipc.time_account import pack_accounts
 from zrun.decisions.hang.collective_names import find_modules
-from zrun.wire.report import Doing, HeldMemory, JobReport, MemoryCopy, ScriptSave
+from zrun.wire.report import Doing, HeldMemory, JobReport, MemoryCopy, ScriptSave, Wait
 
 PAUSE_S: Final = 1.0
 LONG_PAUSE_S: Final = 10.0
@@ -48,7 +48,7 @@ def build_job_report(
     beats = [record.ranks[rank].heartbeat for rank in sorted(record.ranks)]
     # A row is one rank's progress, in the form that is packed for the coordinator.
     rows = attempt.reported_heartbeats.rows(record.ranks, now) if attempt is not None else []
-    waiting = attempt.reported_heartbeats.deliberate_waits(record.living_ranks, now) if attempt is not None else {}
+    waiting = _find_waits(state, attempt, now) if attempt is not None else {}
     last_progress_at = {
         rank: moved_at(worker.heartbeat) for rank, worker in record.ranks.items() if worker.heartbeat is not None
     }
@@ -154,6 +154,11 @@ def total_steps(state: NodeState) -> int:
     record = state.record
     first = record.ranks[min(record.ranks)].heartbeat if record.ranks else None
     return first.total_steps if first and first.total_steps else record.total_steps
+
+
+def _find_waits(state: NodeState, attempt: Attempt, now: float) -> dict[int, Wait]:
+    joining = dict.fromkeys(attempt.stack_sampler.joining_ranks, Wait.JOINS)
+    return joining | attempt.reported_heartbeats.deliberate_waits(state.record.living_ranks, now)
 
 
 def _is_group_idle(state: NodeState, attempt: Attempt | None) -> bool:

@@ -13,6 +13,7 @@ from zrun.agent.launch.torchrun import users_code
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor, moved_at
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks, stack_of
+from zrun.agent.monitor.waiting import joins_group
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.decisions.hang.stall_terms import NAMED_AFTER_S
@@ -29,6 +30,7 @@ class _Stall:
     phase: Phase
     seconds: float = 0.0
     is_located: bool = False
+    joins_group: bool = False
 
 
 class StackSampler:
@@ -57,6 +59,11 @@ class StackSampler:
     @property
     def _is_busy(self) -> bool:
         return self._sampling is not None and not self._sampling.done()
+
+    @property
+    def joining_ranks(self) -> list[int]:
+        """The stalled ranks that are creating a process group. NCCL may spin there, so they need not be suspects."""
+        return [rank for rank, stall in self._stalls.items() if stall.joins_group]
 
     def close(self) -> None:
         if self._sampling is not None:
@@ -100,8 +107,13 @@ class StackSampler:
 
     async def _store_stall_lines(self, targets: list[DumpTarget]) -> None:
         with contextlib.suppress(OSError):
-            lines = await self._find_lines(targets)
-            self.stall_lines |= {rank: line for rank, line in lines.items() if self._stalls[rank].is_located}
+            texts = await asyncio.gather(*map(stack_of, targets))
+            stacks = {target.worker.rank: text for target, text in zip(targets, texts, strict=True)}
+            # A rank may have made progress meanwhile.
+            stacks = {rank: text for rank, text in stacks.items() if self._stalls[rank].is_located}
+            self.stall_lines |= self._find_lines(TakenStacks(stacks))
+            for rank, text in stacks.items():
+                self._stalls[rank].joins_group = joins_group(text)
 
     async def _sample(self, targets: list[DumpTarget]) -> None:
         try:
@@ -110,10 +122,8 @@ class StackSampler:
             return  # a rank with an unreadable dump does not count as busy
         self._watched().stack_activity.record(stacks, self._watched().read(), time.monotonic())
 
-    async def _find_lines(self, targets: list[DumpTarget]) -> dict[int, str]:
+    def _find_lines(self, stacks: TakenStacks) -> dict[int, str]:
         """Return where each rank stands: at a line of the user's code, or else in a library's function."""
-        texts = await asyncio.gather(*map(stack_of, targets))
-        stacks = TakenStacks({target.worker.rank: text for target, text in zip(targets, texts, strict=True)})
         user_code = users_code(self._spec)
         lines = monitor_stacks.user_lines(stacks, user_code, Path(self._spec.workdir))
         calls = monitor_stacks.library_calls(stacks, user_code, in_torch=True)

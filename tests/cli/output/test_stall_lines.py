@@ -6,7 +6,7 @@ import pytest
 from tests.decisions.playbook import After, asks, ended, heard, raised
 from tests.support.cli.views import as_json
 from tests.support.decisions.hangs import F, row
-from tests.support.decisions.stalls import StallingJob
+from tests.support.decisions.stalls import NEVER, StallingJob
 
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.launcher.follow import Viewer
@@ -17,7 +17,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.decisions.advice.table import advise
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.nodes import LiveNode
-from zrun.decisions.views.stall import stall_view
+from zrun.decisions.views.stall import stall_view, start_finding
 from zrun.decisions.views.status import job_view, verdict_view
 from zrun.wire.order import End
 
@@ -77,9 +77,37 @@ def test_a_pause_that_its_phase_allows_is_not_blamed_for_another_ranks_error():
     assert (job.job.incidents[-1].fault, job.job.incidents[-1].verdict.rank) == ("crash", 0)
 
 
-def test_a_stall_in_the_first_collective_gets_no_advice_to_raise_a_timeout():
+@pytest.mark.parametrize("kind", ["first-collective", "unconnected"])
+def test_ranks_that_do_not_connect_get_the_checks_of_their_links_and_no_advice_to_raise_a_timeout(kind):
     job = StallingJob()
-    job.stall("first-collective", Phase.SETUP)
+    outcome = job.stall(kind, Phase.SETUP)
+    assert outcome.named_s <= 60
+    assert "the ranks have not connected" in outcome.lines[0]
+    assert "NCCL_P2P_DISABLE=1" in outcome.lines[0]
     advice = advise(job.job, job.job.incidents[-1], recurs=True)
-    assert "NCCL" in advice
+    assert "NCCL_P2P_DISABLE=1" in advice
     assert "raise" not in advice
+
+
+@pytest.mark.parametrize(
+    ("kind", "words", "ended_s"),
+    [
+        ("idle-absentee", "1 of 2 ranks creating a process group; rank 1 missing", 1800),
+        ("busy-absentee", "rank 1 is busy", NEVER),
+    ],
+)
+def test_a_rank_that_has_not_come_to_a_new_group_is_named_and_no_link_is_blamed(kind, words, ended_s):
+    outcome = StallingJob().stall(kind, Phase.SETUP)
+    assert words in outcome.lines[0]
+    assert outcome.ended_s == pytest.approx(ended_s, abs=2)
+    assert not any("NCCL" in line or "no rank waits" in line for line in outcome.lines)
+
+
+def test_an_idle_start_is_a_finding_until_it_goes_on():
+    job = StallingJob(ranks=1)
+    job.stall("idle", Phase.SETUP, lasts_s=55.0, goes_on=False)
+    finding = start_finding(job.detector.active_suspicion, {0: "train.py:7"})
+    assert (finding.code, finding.over, finding.evidence) == ("start-stalled", False, {"ranks": [0]})
+    assert finding.text == "before the first step, rank 0 has been idle for 45 s at train.py:7"
+    assert start_finding(job.train(10.0).detector.active_suspicion, {}).over
+    assert start_finding(stalled("idle").detector.active_suspicion, {1: "train.py:7"}).over

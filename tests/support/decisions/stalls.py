@@ -27,6 +27,7 @@ NEVER = math.inf
 LINE = "train.py:7"
 RAISED_TIMEOUT_S = 3720.0
 ON_DEVICE = {"kernel", "link", "first-collective", "cycle"}
+AT_CREATION = {"unconnected", "idle-absentee", "busy-absentee"}
 WAITS = {
     "locked": Wait.LOCKED,
     "blocked": Wait.BLOCKED,
@@ -149,6 +150,8 @@ class StallingJob:
     def _stalled_ranks(self, kind, phase, age_s, *, works):
         """Return the rows, the positions and the waits. The other ranks wait on their GPUs, while their hosts spin."""
         last = self.ranks - 1
+        if kind in AT_CREATION:
+            return self._ranks_at_creation(kind, age_s)
         spinning = F.DEVICE_STALLED | F.ACTIVE
         rows = [self._row(rank, phase, age_s, spinning, cpu=1.0) for rank in range(self.ranks)]
         sequence = 1 if kind == "first-collective" else 10
@@ -164,6 +167,14 @@ class StallingJob:
             cpu = 1.0 if kind == "busy" else 0.3 * (int(age_s) % 15 == 0)
             rows[last] = self._row(last, phase, age_s, flags, collectives=9, cpu=cpu)
         return rows, positions if self.ranks > 1 else {}, {last: WAITS[kind]} if kind in WAITS and age_s > 3 else {}
+
+    def _ranks_at_creation(self, kind, age_s):
+        """The ranks spin in `init_process_group`, which their agent sees after 40 s. The last one may be absent."""
+        rows = [self._row(rank, Phase.SETUP, age_s, F.ACTIVE, collectives=0, cpu=1.0) for rank in range(self.ranks)]
+        if kind == "idle-absentee":
+            rows[-1] = self._row(self.ranks - 1, Phase.SETUP, age_s, collectives=0)
+        joining = range(self.ranks if kind == "unconnected" else self.ranks - 1)
+        return rows, {}, dict.fromkeys(joining, Wait.JOINS) if age_s > 40 else {}
 
 
 def _reached(group, sequence):

@@ -83,7 +83,7 @@ class Waiting:
         line_text = "".join(source.split("\n")[line - 1 : line])  # empty if the source or the line is unknown
         # gRPC binds its socket in native code, so `listens` might take that socket for torch's.
         runs_grpc_server = "grpc/_server.py" in stack
-        if _JOINS_GROUP.search(stack):
+        if joins_group(stack):
             stall.reason = Wait.JOINS
         elif runs_grpc_server or listens([pid, *procfs.descendants(pid)], bound):
             stall.reason = Wait.LISTENS
@@ -126,6 +126,11 @@ class Waiting:
         stall.woke_at = recent[-WAKE_UPS:]
         is_polling = len(stall.woke_at) == WAKE_UPS
         return stall.reason or (Wait.POLLS if is_polling else None)
+
+
+def joins_group(stack: str) -> bool:
+    """Whether the rank is creating a process group."""
+    return _JOINS_GROUP.search(stack) is not None
 
 
 def listens(family: Iterable[int], bound: Collection[int]) -> bool:

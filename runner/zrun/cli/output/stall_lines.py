@@ -65,7 +65,7 @@ class StallLines:
             return True
         if stall["activity"] in _WORK:
             return not self._has_shown_work
-        if (stall["ranks"], stall["activity"]) != (shown["ranks"], shown["activity"]):
+        if (stall["ranks"], stall["activity"], stall["hint"]) != (shown["ranks"], shown["activity"], shown["hint"]):
             return True
         has_gained_line = stall["where"] is not None and shown["where"] is None and stall["activity"] != Activity.STUCK
         is_repeat_due = stall["stalled_s"] >= max(_FIRST_REPEAT_S, 2 * shown["stalled_s"])

@@ -10,6 +10,7 @@ from zrun.core.diagnosis.gpu_memory import Filler
 from zrun.core.diagnosis.growth import Resource, advise_on
 from zrun.decisions.advice.evidence import gather_evidence
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
+from zrun.decisions.hang.stall_terms import LINK_CHECKS
 from zrun.decisions.job.state import Incident, Job
 
 
@@ -143,6 +144,7 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
         Row(None, Sign.WORKING, _RAISE_TIMEOUT),
         Row(None, None, f"fix the hang{{at}}; if it is only a long pause, {_RAISE_TIMEOUT}"),
     ),
+    Cause.NOT_CONNECTED: (Row(None, None, LINK_CHECKS),),
     Cause.HANG: (
         Row(None, Sign.WORKING, "look for an endless loop{at}, or raise {setting} if the work takes that long"),
         Row(None, Sign.UNPROVED, "fix the hang{at}, or raise {setting} if it is only a long pause"),

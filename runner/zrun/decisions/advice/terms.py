@@ -24,6 +24,8 @@ class Cause(Enum):
     """The ranks have taken different paths."""
     SCRIPT_TIMEOUT = auto()
     """A timeout that the script has set, and that no setting of zrun changes, ended a wait for other ranks."""
+    NOT_CONNECTED = auto()
+    """The ranks hung where a process group connects, so no timeout would have been long enough."""
     HANG = auto()
     ERROR = auto()
     OWN_ERROR = auto()

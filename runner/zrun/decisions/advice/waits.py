@@ -36,7 +36,7 @@ def add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) ->
     """
     stall = incident.suspected
     if stall is not None and stall.stall is not None and stall.stall.in_first_collective:
-        evidence.cause = Cause.NETWORK_ADAPTER  # the ranks have never connected, so no timeout would be long enough
+        evidence.cause = Cause.NOT_CONNECTED
         return
 
     waiter = find_timeout(incident)

@@ -51,7 +51,11 @@ def reason_not_to_act(job: Job, event: Suspected) -> str:
 
 def why_never(stall: Stall) -> str:
     """Return why a stall's deadline is NEVER."""
-    return "no rank waits for it" if stall.before_steps else "it has returned at the step at which zrun has ended it"
+    if stall.before_steps and stall.awaited_since is None and not stall.awaits_group:
+        return "no rank waits for it"
+    if stall.before_steps and stall.activity.is_work:
+        return "a set-up may work for any length of time"
+    return "it has returned at the step at which zrun has ended it"
 
 
 def find_deadline(job: Job, event: Suspected, stall: Stall) -> float:

@@ -38,6 +38,8 @@ class ObservedRank:
     pipeline_stages: Sequence[int] = ()
     named_after_s: float = NAMED_AFTER_S
     """When its stall is examined even if its `limit` is longer."""
+    joins_group: bool = False
+    """Before its first step, it waits for the other members of a new process group."""
 
     @property
     def rank(self) -> int:
@@ -96,8 +98,8 @@ class ObservedRank:
 
     @property
     def works(self) -> bool:
-        """Whether its agent sees it work. A host that waits for its stalled device may merely spin."""
-        return RowFlag.ACTIVE in self.row.flags and not self.device_stalled
+        """Whether its agent sees it work. A host that waits for its device or for a new group may merely spin."""
+        return RowFlag.ACTIVE in self.row.flags and not (self.device_stalled or self.joins_group)
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,9 +52,9 @@ class RankHistory:
     """How often the rank enters collectives, which gives a limit for a loop that shows no steps."""
 
     def note_activity(self, row: RankRow, wait: Wait | None, now: float) -> None:
-        # While the device is stalled, nothing counts as work, because a host that waits for its GPU may spin.
+        # A host that waits for its GPU or for a new group may spin, so nothing counts as work then.
         is_at_work = RowFlag.ACTIVE in row.flags or row.state == "D" or wait is Wait.BLOCKED
-        if is_at_work and RowFlag.DEVICE_STALLED not in row.flags:
+        if is_at_work and RowFlag.DEVICE_STALLED not in row.flags and not _joins_group(row, wait):
             if self.worked_at < now - self.no_progress_s:
                 self.worked_from = now
             self.worked_at = now
@@ -166,6 +166,7 @@ class RankObserver:
             custom_phase_name=own_phase,
             group_positions=standings,
             pipeline_stages=stages,
+            joins_group=_joins_group(row, wait),
         )
 
     def adjust_limits(self, live_ranks: list[ObservedRank], now: float, *, others_ended: bool) -> list[ObservedRank]:
@@ -206,6 +207,10 @@ class RankObserver:
             return observed
         limits = (observed.limit, self._limits.of(Phase.OWN, own=_POST_TRAINING_PHASE))
         return replace(observed, limit=max(limits, key=lambda limit: limit.seconds))
+
+
+def _joins_group(row: RankRow, wait: Wait | None) -> bool:
+    return wait is Wait.JOINS and RowFlag.STEPPING not in row.flags
 
 
 def _first_step_of(row: RankRow, resumed_step: int | None) -> int:

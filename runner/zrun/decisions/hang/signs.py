@@ -35,13 +35,14 @@ def classify_hang(diagnosis: Diagnosis) -> str:
 
 
 def narrow_suspects(diagnosis: Diagnosis) -> Diagnosis:
-    """When no collective identifies a culprit, select the ranks in state D or blocked on the GIL."""
+    """When no collective identifies a culprit, select those absent from a new group, in state D or without the GIL."""
     if diagnosis.waiting_ranks or diagnosis.kind != "all-stuck":
         return diagnosis
 
+    absent = [observed for observed in diagnosis.culprits if not observed.joins_group]
     uninterruptible = [observed for observed in diagnosis.culprits if observed.row.state == "D"]
     gil_blocked = [observed for observed in diagnosis.culprits if RowFlag.GIL_HELD in observed.row.flags]
-    for stuck in (uninterruptible, gil_blocked):
+    for stuck in (absent, uninterruptible, gil_blocked):
         # A state that all suspects share singles out none of them.
         if stuck and len(stuck) < len(diagnosis.culprits):
             return Diagnosis.with_others_waiting(diagnosis.culprits, "behind", stuck)

@@ -31,7 +31,7 @@ class Stall(msgspec.Struct, frozen=True):
     awaits_group: bool = False
     """A rank waits for the others to create a process group. Only its stack shows that, and not since when."""
     in_first_collective: bool = False
-    """The ranks are stuck in a process group's first collective, in which they connect."""
+    """The ranks are stuck where they connect: in a process group's first collective, or all in its creation."""
     usual_s: float = 0.0
     """The longest pause that the job has completed in this phase."""
 
@@ -46,11 +46,10 @@ class Stall(msgspec.Struct, frozen=True):
 
 
 def has_new_facts(old: Stall | None, new: Stall | None) -> bool:
-    """Return whether a later look at the same stall could give another deadline."""
+    """Return whether a later look at the same stall could give another deadline or hint."""
     if old is None or new is None:
         return False
-    if any(
-        getattr(old, name) != getattr(new, name) for name in ("activity", "is_early", "awaits_group", "bare_timeout_s")
-    ):
+    names = ("activity", "is_early", "awaits_group", "in_first_collective", "bare_timeout_s")
+    if any(getattr(old, name) != getattr(new, name) for name in names):
         return True
     return abs((old.awaited_since or 0.0) - (new.awaited_since or 0.0)) > _SAME_TIME_S

@@ -291,7 +291,7 @@ def _diagnose(live_ranks: Sequence[ObservedRank], meetings: Mapping[int, Meeting
     """Find the culprits from the GPUs' positions, or else from the hosts', and correct that for ranks in meetings.
 
     A *meeting* is an exchange of zrun's own among all ranks, in which they wait as they do in a collective.
-    If all ranks are stuck alike, `narrow_suspects` picks those in uninterruptible sleep or blocked on the GIL.
+    If all ranks are stuck alike, `narrow_suspects` picks those that stand out by their process's state or stack.
     """
     diagnosis = diagnose_device_stall(live_ranks) or diagnose_stall(live_ranks)
     return narrow_suspects(consider_meetings(diagnosis, live_ranks, meetings))

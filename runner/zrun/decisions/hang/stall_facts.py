@@ -72,8 +72,7 @@ def describe_stall(
         phase=first.custom_phase_name or first.row.phase.label,
         before_steps=not any(RowFlag.STEPPING in observed.row.flags for observed in live_ranks),
         awaits_group=Wait.JOINS in context.deliberate_waits.values(),
-        in_first_collective=_do_all_wait(diagnosis, live_ranks)
-        and any(map(_is_in_first_collective, diagnosis.culprits)),
+        in_first_collective=_are_connecting(diagnosis, live_ranks),
         usual_s=context.limits.usual_pause_s(first.row.phase, first.custom_phase_name),
         awaited_since=awaited_since,
         bare_timeout_s=bare_s,
@@ -132,6 +131,13 @@ def _describe_wait(context: CheckContext, waiter: ObservedRank, now: float) -> _
         return _Wait(since, longest_s)
     torch_s, bare_s = max(filter(None, timeouts), key=lambda pair: pair[1])
     return _Wait(since, bare_s, torch_s)
+
+
+def _are_connecting(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> bool:
+    """Ranks connect in a group's first collective, or while they create it, as with gloo or a `device_id`."""
+    if all(observed.joins_group for observed in live_ranks):
+        return True
+    return _do_all_wait(diagnosis, live_ranks) and any(map(_is_in_first_collective, diagnosis.culprits))
 
 
 def _is_in_first_collective(observed: ObservedRank) -> bool:

@@ -7,6 +7,11 @@ NAMED_AFTER_S: Final = 45.0
 """A stall is named after this long in any phase. That leaves time to find its line within the minute."""
 USUAL_FACTOR: Final = 1.5
 """A pause is nothing new until it exceeds this multiple of one that the job has completed in the same phase."""
+LINK_CHECKS: Final = (
+    "check the links between the ranks: run with NCCL_DEBUG=INFO, set NCCL_SOCKET_IFNAME (or GLOO_SOCKET_IFNAME), "
+    "and try NCCL_P2P_DISABLE=1 or NCCL_IB_DISABLE=1"
+)
+"""The advice for ranks that do not connect."""
 
 
 class Activity(StrEnum):

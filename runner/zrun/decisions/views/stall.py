@@ -8,7 +8,7 @@ from zrun.decisions.events import Suspected
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
 from zrun.decisions.hang.patience import is_adaptive
 from zrun.decisions.hang.stall import Stall
-from zrun.decisions.hang.stall_terms import Activity
+from zrun.decisions.hang.stall_terms import LINK_CHECKS, Activity
 from zrun.decisions.job.incidents.diagnosis import current_incident
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Job
@@ -16,10 +16,6 @@ from zrun.decisions.transitions import TRAINING, Stage
 from zrun.decisions.views.schema import StallStatus
 from zrun.wire.findings import Finding
 
-LINK_CHECKS: Final = (
-    "check the links between the ranks: run with NCCL_DEBUG=INFO, set NCCL_SOCKET_IFNAME (or GLOO_SOCKET_IFNAME), "
-    "and try NCCL_P2P_DISABLE=1 or NCCL_IB_DISABLE=1"
-)
 _START_STALLED: Final = "start-stalled"
 _ACTIVITIES: Final = {
     Activity.IDLE: "it is idle",
