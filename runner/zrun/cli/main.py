@@ -94,7 +94,8 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     cls=LazyCommands,
     invoke_without_command=True,
     epilog=(
-        "A subcommand applies to your newest job, unless you give a job's id, a unique prefix of one, or a name.\n\n"
+        "A subcommand applies to your newest job, unless you give a job's id, a unique prefix of one, a name, or a "
+        "run's path.\n\n"
         "--json prints one JSON value. `logs`, `events` and `status --watch` print one JSON object per line."
     ),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},

@@ -17,9 +17,10 @@ _UNIT_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "
 
 def complete_job(_ctx: click.Context, _parameter: click.Parameter, begun: str) -> list[str]:
     """Job ids and names for the shell's completion."""
-    from zrun.client import registry
+    from zrun.client import unlisted_runs
 
-    known = registry.list_runs()
+    registered, unlisted = unlisted_runs.list_runs()
+    known = [*registered, *unlisted]
     words = dict.fromkeys([*(entry.job for entry in known), *(entry.name for entry in known)])
     return [word for word in words if word.startswith(begun)]
 

@@ -87,7 +87,7 @@ class Job:
 
     @classmethod
     def find(cls, job: str | None = None, *, coordinator: str | None = None) -> Self:
-        """Find a job by id, unique id prefix or name (its newest run). The default is the newest job."""
+        """Find a job by id, unique id prefix, name (its newest run) or path. The default is the newest job."""
         return cls(find(job, coordinator))
 
     def status(self) -> Status:
@@ -106,6 +106,7 @@ class Job:
 
     def stop(self, *, now: bool = False) -> bool:
         """Request a stop, after a save unless `now` is set. Returns at once: False if the job had already finished."""
+        self._target.check_chosen()
         status = self.status()
         if status.finished:
             return False
@@ -125,6 +126,7 @@ class Job:
 
     def save(self, timeout: float | None = None) -> int:
         """Request a checkpoint, wait until a new one is committed, and return its step. Training continues."""
+        self._target.check_chosen()
         before = self.status()
         if before.finished or not before.live:
             raise UsageError(f"{self.id} is not live ({before.state})", self._target.resume_hint())

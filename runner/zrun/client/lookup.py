@@ -1,7 +1,7 @@
 """Resolves a JOB argument to its run directory, coordinator and status.
 
-`find` looks the argument up in the *registry*, the user's index of launched runs, and returns a `Target`. The target
-takes the job's status from the first source that applies:
+`find` looks the argument up in the *registry*, the user's index of launched runs, and then in ./runs. It returns a
+`Target`, which takes the job's status from the first source that applies:
 
 1. verdict.json, if the job has finished.
 2. The coordinator, over HTTP. That is either the run's own (*embedded*) or one that serves many jobs (*standalone*).
@@ -11,11 +11,12 @@ takes the job's status from the first source that applies:
 import fcntl
 import os
 import socket
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zrun.client import registry, slurm_queue, slurm_record
+from zrun.client import registry, slurm_queue, slurm_record, unlisted_runs
 from zrun.client.job_argument import choose, find_by_slurm_job
 from zrun.client.resume_hints import suggest_resume
 from zrun.client.slurm_standing import Phase
@@ -59,6 +60,14 @@ class Target:
     folder: RunFolder | None
     coordinator: str = ""
     """The address of a standalone coordinator, from the command line or the registry."""
+    is_guessed: bool = False
+    """The run was found only in ./runs, and without its id. It may be a colleague's: all pods may have one uid."""
+
+    def check_chosen(self) -> None:
+        """Raise UsageError unless the job is known to be the one that the user means. Call it before any change."""
+        if self.is_guessed:
+            why = f"{self.job} is in ./runs, but not in your list of runs, so it may be somebody else's"
+            raise UsageError(why, f"to change it, give its id or its path, runs/{self.job}")
 
     def client(self, *, timeout_s: float = 5.0) -> "Client":
         """Create a client without sending a request. Raises UnreachableError if no address is known."""
@@ -188,7 +197,9 @@ class Target:
         `state` stays the last known one, which would pass for the present. `condition` is shown in its place.
         """
         # A coordinator may still be alive if it is standalone, the run's files are missing, or its supervisor runs.
-        if self.coordinator or not (self.folder and self.folder.spec_json.exists()) or is_supervised(self.folder):
+        folder = self.folder
+        is_embedded = folder is not None and folder.spec_json.exists() and not folder.environment_file.exists()
+        if self.coordinator or folder is None or not is_embedded or is_supervised(folder):
             changes = {"condition": "UNKNOWN" if verdict else "PENDING"}
             why = "no coordinator can be reached from here"
             if elsewhere := self._hint_if_on_other_machine():
@@ -294,25 +305,40 @@ class _ListedRun(NamedTuple):
 
 
 def find(job: str | None, coordinator: str | None = None) -> Target:
-    """Find a job by id, unique id prefix, name or Slurm job (its newest run). None selects the newest job.
+    """Find a job by id, unique id prefix, name, Slurm job (its newest run) or path. None selects the newest job.
 
     Raises NotFoundError if nothing matches, and UsageError if the prefix is ambiguous.
     """
     address = coordinator or env.get(env.COORDINATOR)
-    # Either branch lists the newest run first.
+    if job and unlisted_runs.is_path(job):
+        entry = unlisted_runs.find_by_path(job)
+        return locate(entry.job, entry.name, entry.dir, address or entry.coordinator)
     if address:
         with connect(address) as client:
             runs = [
                 _ListedRun(str(listed["job"]), str(listed["name"]), str(listed.get("run_dir") or ""), address)
                 for listed in client.jobs()
             ]
-    else:
-        entries = registry.list_runs()
-        if (launch := _find_last_launch(job, entries)) is not None:
-            raise EndedCommandError(launch)
-        runs = [_ListedRun(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
-        job = find_by_slurm_job(job, entries) or job
+        return _choose(job, runs)
 
+    entries, unlisted = unlisted_runs.list_runs()
+    if (launch := _find_last_launch(job, entries)) is not None:
+        raise EndedCommandError(launch)
+    # A run in ./runs is taken by its id, or if no registered run fits.
+    if all(entry.job != job for entry in unlisted):
+        with suppress(NotFoundError):
+            return _choose_entry(job, entries)
+    target = _choose_entry(job, unlisted)
+    return replace(target, is_guessed=target.job != job)
+
+
+def _choose_entry(job: str | None, entries: list[registry.RunEntry]) -> Target:
+    runs = [_ListedRun(entry.job, entry.name, entry.dir, entry.coordinator) for entry in entries]
+    return _choose(find_by_slurm_job(job, entries) or job, runs)
+
+
+def _choose(job: str | None, runs: list[_ListedRun]) -> Target:
+    """Choose among runs that are sorted newest first."""
     chosen_id = choose(job, [(run.job, run.name) for run in runs])
     chosen = next(run for run in runs if run.job == chosen_id)
     return locate(chosen.job, chosen.name, chosen.run_dir, chosen.coordinator)
@@ -340,7 +366,9 @@ def find_training(job: str | None, coordinator: str | None = None) -> Target:
     """Like `find_run`, but a command's job also stands for its launch while that is running."""
     target = find_run(job, coordinator)
     launch = running_launch(target.folder) if target.folder is not None else None
-    return target if launch is None else Target(launch.job, read_spec(launch)["name"], launch)
+    if launch is None:
+        return target
+    return Target(launch.job, read_spec(launch)["name"], launch, is_guessed=target.is_guessed)
 
 
 def locate(job: str, name: str, run_dir: str, coordinator: str) -> Target:

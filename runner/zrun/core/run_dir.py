@@ -127,6 +127,11 @@ class RunFolder:
         return self.root / "journal.db"
 
     @property
+    def environment_file(self) -> Path:
+        """The job's variables. Only a standalone coordinator writes them down."""
+        return self.root / "env.json"
+
+    @property
     def token(self) -> Path:
         return self.root / "token"
 

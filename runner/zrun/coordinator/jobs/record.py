@@ -48,7 +48,6 @@ from zrun.wire.profile import Profile
 from zrun.wire.report import NodeReport
 from zrun.wire.risks import ResumeRisk
 
-ENV_FILE = "env.json"
 _MAY_HOLD_SECRETS = ("failures", "save_failures", "metrics", "warnings", "left_behind", "swept", "appended")
 """The fields of a job's report whose text is redacted as a whole."""
 
@@ -242,7 +241,9 @@ class EnvironmentStore:
 
     def save_env(self, job: str, run_dir: Path) -> None:
         """Persist the environment for a restart, ASCII-escaped because values may not be UTF-8. Raises OSError."""
-        write_bytes(run_dir / ENV_FILE, (json.dumps(self._environments[job].env, indent=2) + "\n").encode())
+        write_bytes(
+            RunFolder(run_dir).environment_file, (json.dumps(self._environments[job].env, indent=2) + "\n").encode()
+        )
 
     def open(
         self,
@@ -255,8 +256,9 @@ class EnvironmentStore:
         """Create a job's record from its Submitted event. Without a registered environment, use the stored one."""
         submitted = entry.event
         assert isinstance(submitted, Submitted)  # the caller matched it
+        stored = RunFolder(Path(submitted.run_dir)).environment_file
         environment = self._environments.get(submitted.job) or JobEnvironment(
-            {name: str(value) for name, value in read_json(Path(submitted.run_dir, ENV_FILE)).items()}
+            {name: str(value) for name, value in read_json(stored).items()}
         )
         record = JobRecord(
             entry, submitted, environment, file_writer, table, clock, log=self._log, saved_state=saved_state

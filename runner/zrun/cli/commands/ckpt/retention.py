@@ -31,7 +31,7 @@ from zrun.formats.checkpoint.retention import RetentionDecision, RetentionPolicy
 @json_option
 def pin(step: int, where: str | None, as_json: bool) -> int:
     """Protect the checkpoint of STEP from deletion by the job and by `prune`."""
-    directory = resolve_directory(where)
+    directory = resolve_directory(where, changes=True)
     checkpoint = find_step(directory, scan(directory, tensors=False), step)
     if checkpoint.state != "complete":
         raise UsageError(
@@ -53,7 +53,7 @@ def pin(step: int, where: str | None, as_json: bool) -> int:
 @json_option
 def unpin(step: int, where: str | None, as_json: bool) -> int:
     """Make the checkpoint of STEP subject to the retention policy again."""
-    directory = resolve_directory(where)
+    directory = resolve_directory(where, changes=True)
     if not pins.unpin(directory, step):
         raise UsageError(
             f"step {step} is not pinned in {directory}", "`zrun ckpt ls` shows which checkpoints are pinned"
@@ -93,7 +93,7 @@ def prune(
     written. Unfinished saves and other leftover files are deleted by age.
     """
     age_s = parse_duration(older_than)
-    directory = resolve_directory(where)
+    directory = resolve_directory(where, changes=not dry_run)
     decisions = pruning.plan_pruning(
         directory, scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )

@@ -22,8 +22,11 @@ from zrun.formats.checkpoint.directory import CheckpointInfo, scan
 where_argument = click.argument("where", metavar="[JOB|DIR]", required=False, shell_complete=complete_job)
 
 
-def resolve_directory(where: str | None) -> StoragePath:
-    """Resolve a path, URL or job to a checkpoint directory. Raises NotFoundError or UsageError."""
+def resolve_directory(where: str | None, *, changes: bool = False) -> StoragePath:
+    """Resolve a path, URL or job to a checkpoint directory, which the caller `changes` or only reads.
+
+    Raises NotFoundError or UsageError.
+    """
     if where is not None and is_url(where):
         try:
             location = parse_location(where)
@@ -41,7 +44,10 @@ def resolve_directory(where: str | None) -> StoragePath:
         if (path / "spec.json").is_file():
             return _run_checkpoint_dir(path)
         return path.parent if (path / manifest.MANIFEST).is_file() else path
-    return _run_checkpoint_dir(find(where).local_folder().root)
+    target = find(where)
+    if changes:
+        target.check_chosen()
+    return _run_checkpoint_dir(target.local_folder().root)
 
 
 def _run_checkpoint_dir(root: Path) -> StoragePath:

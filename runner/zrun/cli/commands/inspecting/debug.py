@@ -17,6 +17,7 @@ _POLLS_PER_STATUS = 10
 @job_command
 def debug(target: Target) -> int:
     """Show the prompts of the ranks of JOB that reach a breakpoint, until JOB ends. Ctrl-C detaches."""
+    target.check_chosen()
     status = target.status()
     if "slurm_job" in status:  # Slurm holds the run, and no coordinator answers for it
         raise UsageError(f"{target.job} has no ranks to debug", target.resume_hint())

@@ -1,10 +1,11 @@
-"""`zrun ls`: lists the jobs in the registry or at a coordinator.
+"""`zrun ls`: lists the jobs in the registry and in ./runs, or at a coordinator.
 
 The *registry* is this user's index of launched runs. Each job becomes a row (`_row`), which is filtered and then
 printed as JSON or in a table. A row's `state` is the last known one. Its `condition`, such as INTERRUPTED, is set if
 that may no longer hold, and the table then shows it instead. With `--nodes`, the command lists a coordinator's nodes.
 """
 
+import heapq
 import re
 import sys
 import time
@@ -19,7 +20,7 @@ import click
 
 from zrun.cli.options import coordinator_option, json_option, parse_duration, parse_label
 from zrun.cli.output import console
-from zrun.client import registry
+from zrun.client import unlisted_runs
 from zrun.client.disk_use import add_disk_use
 from zrun.client.lookup import INTERRUPTED, as_shown, connect, locate, running_launch
 from zrun.client.stored import read_spec
@@ -114,7 +115,7 @@ def _parse_states(text: str) -> set[str]:
 
 
 def _list_local(earliest_start: float) -> Iterator[dict[str, Any]]:
-    for entry in registry.list_runs():
+    for entry in heapq.merge(*unlisted_runs.list_runs(), key=lambda entry: entry.started, reverse=True):
         # While a command's job has a launch running below it, only the launch is listed.
         if entry.started >= earliest_start and not running_launch(RunFolder(entry.folder)):
             try:

@@ -36,6 +36,7 @@ def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
 
     A job on GPUs may stay slower afterwards, until it restarts.
     """
+    target.check_chosen()
     if (job_state := target.read_verdict()["state"]) in FINAL:
         raise UnreachableError(f"{target.job} has finished ({job_state})", "only a running job can be profiled")
     with target.live_client() as client:

@@ -59,6 +59,7 @@ def save(target: Target, timeout: str | None, as_json: bool) -> int:
 @job_command
 def restart(target: Target, as_json: bool) -> int:
     """Restart the workers of a live JOB from its latest saved state."""
+    target.check_chosen()
     status = target.status()
     if status["state"] in FINAL or not status["live"]:
         raise UsageError(f"{target.job} is not live ({as_shown(status)['state']})", target.resume_hint())

@@ -13,7 +13,7 @@ from zrun.cli.housekeeping.only_copies import find_only_copies
 from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
 from zrun.cli.options import complete_job, json_option, parse_duration
 from zrun.cli.output import console
-from zrun.client import registry, slurm_queue, slurm_record
+from zrun.client import registry, slurm_queue, slurm_record, unlisted_runs
 from zrun.client.lookup import find
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
@@ -37,8 +37,11 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
     Pinned checkpoints stay, as does everything outside the run directory.
     """
     # An empty argument, as from an unset shell variable, must not select the default job. "-" matches none.
-    folders = dict.fromkeys(find(job or "-").local_folder() for job in jobs)
-    kept_runs = [folder for folder in _known_runs() if folder not in folders]
+    targets = [find(job or "-") for job in jobs]
+    for target in targets:
+        target.check_chosen()
+    folders = dict.fromkeys(target.local_folder() for target in targets)
+    kept_runs = [folder for folder in (*_known_runs(), *_unlisted_runs()) if folder not in folders]
     for folder in folders:
         if obstacle := find_obstacle(folder, kept_runs, unfinished=unfinished):
             hint = f"stop it with `zrun stop {folder.job}`"
@@ -65,8 +68,9 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
     """
     cutoff = time.time() - parse_duration(older_than)
     states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
-    known = _known_runs()
-    old = [run for run in known if _ended_at(run) <= cutoff and _state(run) in states]
+    registered = _known_runs()
+    old = [run for run in registered if _ended_at(run) <= cutoff and _state(run) in states]
+    known = [*registered, *_unlisted_runs()]
 
     # A run that is kept may use the checkpoints of another old one, so repeat until nothing changes.
     while obstacles := _find_obstacles(old, known):
@@ -86,6 +90,12 @@ def _find_obstacles(old: list[RunFolder], known: list[RunFolder]) -> dict[RunFol
 
 def _known_runs() -> list[RunFolder]:
     return [RunFolder(entry.folder) for entry in registry.list_runs() if entry.folder.is_dir()]
+
+
+def _unlisted_runs() -> list[RunFolder]:
+    """Return the other runs in ./runs. They are deleted only by id or path, and may need another run's checkpoints."""
+    _, unlisted = unlisted_runs.list_runs()
+    return [RunFolder(entry.folder) for entry in unlisted]
 
 
 def _state(folder: RunFolder) -> str:

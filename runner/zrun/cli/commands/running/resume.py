@@ -72,6 +72,7 @@ def resume(
     With --step, a job that has succeeded can be resumed too. The later checkpoints are moved aside.
     A job of `zrun launch --on slurm` is submitted again.
     """
+    target.check_chosen()
     target = _find_submitted_job(target, step)
     from_files = read_env_files(env_files, env.snapshot())
     if from_files:
