@@ -50,6 +50,6 @@ class Training(submitit.helpers.Checkpointable):
 if "RANK" in os.environ:
     train(has_faults=False)
 else:
-    executor = submitit.AutoExecutor("logs", slurm_python="zrun --fresh python")
+    executor = submitit.AutoExecutor("logs", slurm_python="zrun python")
     executor.update_parameters(nodes=2, tasks_per_node=1, timeout_min=240, slurm_signal_delay_s=600)
     print(executor.submit(Training()).job_id)

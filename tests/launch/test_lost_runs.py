@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from zrun.core.host.file_system import is_on_container_root
+from zrun.core.host.file_system import ends_with_container
 from zrun.launch import lost_runs, runs
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
@@ -24,12 +24,29 @@ def test_only_a_containers_root_counts(tmp_path, root, users, expected):
     (tmp_path / "self").mkdir()
     (tmp_path / "self/mountinfo").write_text(f"2 1 0:1 {root}\n3 2 8:1 /data /my\\040volume rw - ext4 /dev/sdb rw\n")
     (tmp_path / "self/uid_map").write_text(users)
-    assert is_on_container_root(Path("/project/runs"), tmp_path) is expected
-    assert not is_on_container_root(Path("/my volume/runs"), tmp_path)
+    assert ends_with_container(Path("/project/runs"), tmp_path) is expected
+    assert not ends_with_container(Path("/my volume/runs"), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("mount", "expected"),
+    [
+        ("/var/lib/kubelet/pods/7/volumes/kubernetes.io~empty-dir/work /work rw - ext4 /dev/sda1 rw", True),
+        ("/ /work rw - tmpfs tmpfs rw", True),
+        ("/ /work rw - nfs4 server:/export rw", False),
+        ("/of/the/host /work rw - tmpfs tmpfs rw", False),
+    ],
+)
+def test_a_volume_may_end_with_its_container_too(tmp_path, mount, expected):
+    (tmp_path / "self").mkdir()
+    mounts = ["/ / rw - overlay overlay rw", mount, "/data /work/data rw - ext4 /dev/sdb rw"]
+    (tmp_path / "self/mountinfo").write_text("".join(f"2 1 0:1 {line}\n" for line in mounts))
+    assert ends_with_container(Path("/work/runs"), tmp_path) is expected
+    assert not ends_with_container(Path("/work/data/runs"), tmp_path)
 
 
 def test_a_chosen_directory_and_further_tasks_get_no_warning(monkeypatch):
-    monkeypatch.setattr(lost_runs, "is_on_container_root", lambda _: True)
+    monkeypatch.setattr(lost_runs, "ends_with_container", lambda _: True)
     folder = Path("/project/runs")
     (warning,) = lost_runs.find_warnings(folder, is_chosen=False)
     assert "--run-dir" in warning

@@ -201,6 +201,24 @@ def test_runs_of_one_command_at_the_same_time_never_take_each_other(launch):
     assert launch("PREEMPTED") == third
 
 
+def test_under_submitit_only_the_same_slurm_job_resumes_unasked(launch):
+    spec = replace(SPEC, run=["python", "-u", "-m", "submitit.core._submit", "/logs"])
+    cancelled = launch("PREEMPTED", spec, slurm=SlurmJob("7"))
+    second = launch("PREEMPTED", spec, slurm=SlurmJob("8"))
+    assert second != cancelled
+    assert f"another submitit job, which may have had other arguments; starting over (--resume={cancelled.job}" in (
+        launch.message
+    )
+    assert launch("PREEMPTED", spec, slurm=SlurmJob("7", 1)) == cancelled
+    assert launch("PREEMPTED", spec, slurm=SlurmJob("9"), resume=second.job) == second
+    assert launch("PREEMPTED", spec, slurm=SlurmJob("10"), resume="") == second
+
+
+def test_a_command_that_a_function_of_submitit_gives_has_its_own_arguments(launch, monkeypatch):
+    monkeypatch.setenv("SUBMITIT_EXECUTOR", "slurm")
+    assert launch("PREEMPTED", slurm=SlurmJob("7")) == launch("PREEMPTED", slurm=SlurmJob("8"))
+
+
 def test_a_run_of_a_running_slurm_job_is_live_even_if_its_lock_is_not_visible(launch, monkeypatch):
     first = launch("RUNNING", slurm=SlurmJob("7"))
     monkeypatch.setattr(slurm_job, "describe", lambda *_, **__: {"JobState": "RUNNING", "Restarts": "0"})

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from zrun.core import env
-from zrun.core.host.file_system import is_on_container_root
+from zrun.core.host.file_system import ends_with_container
 from zrun.core.host.procfs import list_or_empty
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
@@ -17,10 +17,10 @@ def find_warnings(runs_dir: Path, *, is_chosen: bool) -> Iterator[str]:
     # Whoever works in the temporary directory does not expect its files to last.
     is_temporary = any(map(runs_dir.is_relative_to, ("/tmp", env.get("TMPDIR") or "/tmp")))  # noqa: S108 - only compared
     is_first_task = env.get("SLURM_PROCID", "0") == "0"
-    if is_first_task and not (is_chosen or is_temporary) and is_on_container_root(runs_dir):
+    if is_first_task and not (is_chosen or is_temporary) and ends_with_container(runs_dir):
         yield (
-            f"{runs_dir} is on the container's own file system, so the run and what zrun saves in it end with the "
-            "container; keep them on a volume with --run-dir DIR"
+            f"{runs_dir} is on no lasting volume, so the run and what zrun saves in it end with the container; "
+            "keep them on a volume with --run-dir DIR"
         )
 
     # The other nodes need not share the first one's directory.

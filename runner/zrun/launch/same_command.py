@@ -14,7 +14,7 @@ A command's *identity* is its settings, words and environment variables, apart f
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -22,17 +22,19 @@ from typing import Final
 import msgspec
 
 from zrun.client.lookup import is_supervised
-from zrun.client.stored import read_spec
+from zrun.client.stored import read_spec, read_verdict
 from zrun.core import env
 from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.formatting import format_list
 from zrun.core.task_files import task_number_file
-from zrun.launch import command_record, runs, slurm_runs
+from zrun.launch import command_record, runs, runs_on_volume, slurm_runs
 from zrun.launch.choice.decision import choose_run, runs_of_task
-from zrun.launch.choice.records import LaunchRequest, Match, PastRun, Relation, RunChoice, Source
+from zrun.launch.choice.records import MOST_NAMED, LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.identity import old_records
 from zrun.launch.identity.invocation import Invocation, settings_of
@@ -46,6 +48,7 @@ from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.spec.job import JobSpec
 
 _POLL_S: Final = 0.25
+_SUBMITIT_MODULE: Final = "submitit.core._submit"
 
 
 @dataclass(frozen=True)
@@ -89,6 +92,8 @@ class Command:
         is_requested_run_gone = self.resume and all(run.job != self.resume for run in earlier)
         if is_requested_run_gone and (recreated := self._recreate_lost_run(self.resume or "")):
             return recreated
+        if (run := self._find_run_on_volume(earlier)) is not None:
+            return self._choose_on_volume(run, earlier)
 
         choice = choose_run(self._request(), earlier)
         if choice.folder is not None or self.fresh or self.spec.observe:
@@ -106,7 +111,13 @@ class Command:
             observe=self.spec.observe,
             slurm=self.slurm,
             has_step_option=self.step is not None,
+            has_hidden_arguments=self._has_hidden_arguments(),
         )
+
+    def _has_hidden_arguments(self) -> bool:
+        """Whether only a pickle of submitit's says what is trained, and the user has not said which run to continue."""
+        is_submitit = any(word.text == _SUBMITIT_MODULE for word in self.invocation.identity.words)
+        return is_submitit and not self.named and self.resume is None
 
     def was_refused(self) -> bool:
         """Whether a rank has refused to continue this command's newest run.
@@ -189,6 +200,53 @@ class Command:
         directory = parse_location(self.spec.checkpoint.dir)
         return directory if isinstance(directory, Path) and directory.is_absolute() else None
 
+    # A run that lies inside `checkpoint.dir`, because its container's own files do not last
+
+    def _find_run_on_volume(self, earlier: list[PastRun]) -> PastRun | None:
+        """Return the run there that this command replaces: the one that it names, or else its newest."""
+        if not runs_on_volume.is_on_volume(self.runs_dir) or self.fresh:
+            return None
+        if self.resume:
+            own_runs = (run for run in earlier if run.job == self.resume)
+        else:
+            task_runs = runs_of_task(self.slurm, earlier)
+            own_runs = (run for run in task_runs if self._may_adopt(run.match) and self._request().may_mean(run.slurm))
+        run = next(own_runs, None)
+        return None if run is None or run.state == JobState.SUCCEEDED else run
+
+    def _choose_on_volume(self, run: PastRun, earlier: list[PastRun]) -> RunChoice:
+        """Wait for the run's previous container. Then resume the run if it could be adopted, whatever its state."""
+        adoption.wait_for_predecessor(run, self.spec.preempt.grace_s, self.say)
+        if run.state == JobState.SUCCEEDED:
+            return RunChoice(run.folder, f"{run.job} has SUCCEEDED meanwhile", needs_no_start=True)
+
+        request = self._request()
+        if not self.resume and adoption.has_checkpoints(Path(self.spec.checkpoint.dir), run.job, self.spec.name):
+            choice = choose_run(replace(request, resume=run.job), earlier)
+            if (edited := run.edited_files) and not choice.warning:
+                edits = format_list(edited, MOST_NAMED)
+                return replace(choice, warning=f"{run.job} continues despite edits of {edits}; --fresh starts over")
+            return choice
+
+        # The volume is evidently mounted, so whoever has emptied the folder means to start over.
+        verdict = read_verdict(run.folder)
+        had_checkpoints = any(checkpoint["tier"] != "memory" for checkpoint in verdict["checkpoints"])
+        has_lost_all = run.saved_work is SavedWork.NONE and not verdict["script_checkpoint"]
+        if self.resume is None and had_checkpoints and has_lost_all:
+            return RunChoice(None, f"the checkpoints of {run.job} were deleted; starting over")
+        choice = choose_run(request, earlier)
+        if choice.folder is None and not choice.message and run.saved_work is not SavedWork.NONE:
+            return RunChoice(None, f"starting a new run; --resume={run.job} would continue that {run.state} run")
+        return choice
+
+    def _may_adopt(self, match: Match | None) -> bool:
+        """Whether a run whose command compares so with this one counts as this command's own."""
+        if self.named:  # `--name` allows any difference
+            return True
+        if match is None or match.other_arguments:
+            return False
+        return not match.changed_variables or self.resume is not None  # a bare `--resume` allows other variables
+
     # A run whose directory is gone
 
     def _recreate_lost_run(self, job: str = "") -> RunChoice | None:
@@ -209,15 +267,17 @@ class Command:
 
     def _is_own_lost_run(self, record: CommandRecord) -> bool:
         """Whether the recorded run has lost its directory, and its command counts as this one."""
-        if record.folder.spec_json.exists():
+        if RunFolder(self.runs_dir / record.folder.job).spec_json.exists():
+            return False
+        # A run inside `checkpoint.dir` is as good as lost to a command that keeps its runs elsewhere.
+        if not runs_on_volume.is_on_volume(record.folder.root.parent) and record.folder.spec_json.exists():
+            return False
+        # The record does not name its Slurm job, so only a requeue shows that this job may have made it.
+        if self._has_hidden_arguments() and self.slurm is not None and not self.slurm.requeue_count:
             return False
 
-        differences = self.compare(record)
-        if self.named:  # `--name` allows any difference
-            return True
-        if differences is None or differences.words:
-            return False
-        return not differences.variables or self.resume is not None  # a bare `--resume` allows other variables
+        changed = self.compare(record)
+        return self._may_adopt(None if changed is None else Match(changed.variables, len(changed.words)))
 
 
 def mark_twins(folders: Iterable[RunFolder]) -> None:

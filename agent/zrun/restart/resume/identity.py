@@ -41,6 +41,8 @@ class TrainingMatch(StrEnum):
     """The training is new, but the script may still come to the saved one. zrun leaves the state here too."""
     ABANDONS = "abandons"
     """The training takes the place of the saved one. The caller must report that the state goes unused."""
+    UNKNOWN = "unknown"
+    """The ledger lacks the saved training, as after the loss of the run directory. The state goes unused too."""
 
 
 class TrainingIdentity:
@@ -113,6 +115,7 @@ class TrainingIdentity:
             for a new call on another line, before B           PRECEDES, if B is unfinished
             for a call on B's line that trains another model   ABANDONS, if B is unfinished and in no loop
             for a new call after that of B                     BEGINS
+            for any new call, if the ledger is lost            UNKNOWN
 
         Returns None if this call could not be identified.
         """
@@ -125,6 +128,9 @@ class TrainingIdentity:
         }
         saved_training = earlier_by_id.get(saved_id or "")
 
+        is_saved_earlier = bool(saved_id) and saved_id not in begun_ids
+        if is_saved_earlier and saved_training is None and not self.continues_earlier_training:
+            return TrainingMatch.UNKNOWN
         # There is no state, or this attempt has reached its training, in this call or before.
         if saved_training is None or saved_id in begun_ids:
             return TrainingMatch.CONTINUES if self.continues_earlier_training else TrainingMatch.BEGINS

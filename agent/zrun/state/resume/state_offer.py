@@ -110,11 +110,19 @@ class StateOffer:
             context.say(f"{message}, because {self._reason}")
 
     def report_lost_state(self, *, is_saving: bool) -> None:
-        """Report a training that begins at step 0, although zrun had saved more of it.
+        """Report a training that begins earlier than the state that zrun had saved.
 
         `is_saving` says whether zrun keeps this training's state at all.
         """
         context = self._context
+        # The script may itself have resumed from a checkpoint that is as new.
+        if self._match is TrainingMatch.UNKNOWN and self._sequence.step < self._newest_values["step"]:
+            context.report_risk(
+                NOT_RESUMED,
+                f"zrun's state of step {self._newest_values['step']} in {env.get(env.CHECKPOINT_DIR)} goes unused, "
+                "because the run directory that says which training it belongs to is gone",
+                "Keep the run directory on a volume with file locks and private modes, and name it with --run-dir.",
+            )
         starts_over = is_saving and self._match is TrainingMatch.CONTINUES and self._sequence.step == 0
         had_state = self._had_state()
         if starts_over and had_state:

@@ -40,6 +40,8 @@ LOCAL: Final = frozenset(
 )
 """Any other type counts as a network file system: that is slower on a local disk, but the reverse is unsafe."""
 _LAYERED: Final = ("overlay", "aufs", "fuse.fuse-overlayfs")
+_EMPTY_DIR: Final = "/kubernetes.io~empty-dir/"
+"""Part of the path under which the kubelet keeps a volume that it deletes with its pod."""
 _ALL_USERS: Final = ["0", "0", "4294967295"]
 """The uid_map of the host's own user namespace."""
 
@@ -64,23 +66,26 @@ def is_network(folder: Path) -> bool:
     return bool(kind) and kind not in LOCAL
 
 
-def is_on_container_root(folder: Path, proc: Path = PROC) -> bool:
-    """Whether the folder is on a container's own root file system, and so on none of its volumes."""
+def ends_with_container(folder: Path, proc: Path = PROC) -> bool:
+    """Whether the folder is on a container's own root file system, in its memory, or in a pod's emptyDir."""
     real = folder.resolve()
-    is_layered = False
-    is_subfolder = False
-    for line in read_or_empty(proc / "self/mountinfo").splitlines():
-        source_folder, mount_point = line.split()[3:5]
-        if mount_point == "/":
-            is_layered = line.partition(" - ")[2].partition(" ")[0] in _LAYERED
-            is_subfolder = source_folder != "/"
-        elif real.is_relative_to(mount_point.replace(r"\040", " ")):
-            return False
-
     # enroot, which pyxis uses, unpacks the image into a folder, and makes that the root of a new user namespace.
     # A folder alone shows nothing, since a host's root may be a subvolume of btrfs.
     has_user_namespace = read_or_empty(proc / "self/uid_map").split() not in ([], _ALL_USERS)
-    return is_layered or (is_subfolder and has_user_namespace)
+    is_container = False
+    is_on_volume = False
+    longest_match = 0
+    for line in read_or_empty(proc / "self/mountinfo").splitlines():
+        source_folder, mount_point = line.split()[3:5]
+        kind = line.partition(" - ")[2].partition(" ")[0]
+        if mount_point == "/":
+            is_container = kind in _LAYERED or (source_folder != "/" and has_user_namespace)
+        elif real.is_relative_to(mount_point.replace(r"\040", " ")) and len(mount_point) >= longest_match:
+            longest_match = len(mount_point)
+            # A tmpfs of which only a subfolder is mounted belongs to the host.
+            is_own_memory = kind == "tmpfs" and source_folder == "/"
+            is_on_volume = not (is_own_memory or _EMPTY_DIR in source_folder)
+    return is_container and not is_on_volume
 
 
 def free_bytes(path: Path) -> int:

@@ -29,6 +29,9 @@ def choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> R
     if not exact_matches:
         closest_run, closest_match = min(comparable_runs, key=lambda pair: pair[1].distance)
         return _explain_mismatch(closest_run, closest_match)
+    if not any(request.may_mean(run.slurm) for run, _ in exact_matches):
+        return _explain_other_submission(exact_matches[0][0])
+    exact_matches = [(run, match) for run, match in exact_matches if request.may_mean(run.slurm)]
     if live := next((run for run, _ in exact_matches if run.is_live), None):
         return RunChoice(None, f"{live.job} is live with the same command; starting another run")
 
@@ -119,6 +122,12 @@ def _explain_mismatch(run: PastRun, match: Match) -> RunChoice:
     if not is_worth_naming or run.is_live:
         return NEW_RUN
     return _start_over(run, f"was started with {match.describe()}")
+
+
+def _explain_other_submission(run: PastRun) -> RunChoice:
+    if run.state in ENDED_FOR_GOOD or run.is_live:
+        return NEW_RUN
+    return _start_over(run, "is of another submitit job, which may have had other arguments")
 
 
 def _explain_twin(request: LaunchRequest, run: PastRun) -> RunChoice:

@@ -39,6 +39,7 @@ class LaunchRequest:
         once_key: The key of `--once`. A run that has finished at that coordinator with this key is not repeated.
         has_step_option: `--step` was given, with which a run that has succeeded can be resumed too.
         is_launch: The request comes from a launcher below a command, such as a torchrun line in a shell script.
+        has_hidden_arguments: submitit runs the command, which is then the same whatever function it calls.
 
     """
 
@@ -54,11 +55,18 @@ class LaunchRequest:
     once_key: str = ""
     has_step_option: bool = False
     is_launch: bool = False
+    has_hidden_arguments: bool = False
 
     @property
     def is_slurm_submission(self) -> bool:
         """Whether the launch is about to submit a Slurm job, and so runs outside an allocation."""
         return self.slurm is not None and not self.slurm.id
+
+    def may_mean(self, slurm_of_run: SlurmJob | None) -> bool:
+        """Whether an equal command may mean a run of that Slurm job. With hidden arguments, only its own job's."""
+        if self.slurm is None or not self.has_hidden_arguments:
+            return True
+        return slurm_of_run is not None and slurm_of_run.id == self.slurm.id
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,20 +3,25 @@
 Each command leaves a record of itself beside its checkpoints, and holds a lock there while it lives. A later command
 that recognizes the record (same_command.py) *adopts* the run: it waits for the lock, and makes a new run directory.
 The run keeps its id, and its attempts go on counting, so its checkpoints and their fencing stay valid.
+
+A run that lies inside `checkpoint.dir` (runs_on_volume.py) keeps its directory, and is resumed in the same cases.
 """
 
 import fcntl
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zrun.client.lookup import is_supervised
 from zrun.core.errors import UsageError
 from zrun.core.host.shared_files import make_shared_folder
+from zrun.core.states import FINAL, JobState
 from zrun.formats.checkpoint.directory import CONTROL, claimed_by, scan
 from zrun.launch import command_record, runs
-from zrun.launch.choice.records import RunChoice
+from zrun.launch.choice.records import PastRun, RunChoice
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.supervisor.start import LOCK_STAYS_S
 
@@ -40,18 +45,53 @@ def read_record(directory: Path) -> CommandRecord | None:
 def adopt(directory: Path, *, job: str, name: str, runs_dir: Path, say: Callable[[str], None]) -> RunChoice | None:
     """Return the run `job` with a new run directory, or None unless `directory` has its checkpoints and no others."""
     try:
-        manifests = [checkpoint.manifest for checkpoint in scan(directory, tensors=False) if checkpoint.manifest]
-        if not manifests or any((saved.job, saved.name) != (job, name) for saved in manifests):
+        if not (attempts := _saving_attempts(directory, job, name)):
             return None
         _wait_until_unused(directory, job, say)
         # An attempt claims the directory before it saves, so the newest one may have no checkpoint.
-        last_attempt = max([*claimed_by(directory), *(saved.attempt for saved in manifests)])
+        last_attempt = max([*claimed_by(directory), *attempts])
     except OSError:
         return None  # reported by check_checkpoints
 
     folder = runs.make_folder(runs_dir, name, job)
     text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"
     return RunChoice(folder, text, earlier_attempts=last_attempt)
+
+
+def has_checkpoints(directory: Path, job: str, name: str) -> bool:
+    """Whether `directory` has the checkpoints of the run `job`, and no others."""
+    with suppress(OSError):  # reported by check_checkpoints
+        return bool(_saving_attempts(directory, job, name))
+    return False
+
+
+def _saving_attempts(directory: Path, job: str, name: str) -> list[int]:
+    """Return the attempt of each checkpoint there, or nothing if one of them is another run's. Raises OSError."""
+    manifests = [checkpoint.manifest for checkpoint in scan(directory, tensors=False) if checkpoint.manifest]
+    if any((saved.job, saved.name) != (job, name) for saved in manifests):
+        return []
+    return [saved.attempt for saved in manifests]
+
+
+def wait_for_predecessor(run: PastRun, grace_s: float, say: Callable[[str], None]) -> None:
+    """Wait until the run's previous container has let go of it. Raises UsageError if that goes on training.
+
+    A replacement may start even before the old container gets its signal. A run that stops has `grace_s` more to save.
+    """
+
+    def is_in_use() -> bool:
+        return run.state not in FINAL and (is_supervised(run.folder) or run.is_live)
+
+    if not is_in_use():
+        return
+    say(f"zrun: waiting for {run.job}, which is still in use")
+    began = time.monotonic()
+    while is_in_use():
+        limit_s = LOCK_STAYS_S + (grace_s if run.state == JobState.STOPPING else 0)
+        if time.monotonic() - began >= limit_s:
+            hint = f"stop it with `zrun stop {run.folder.root}`, or choose another checkpoint.dir"
+            raise UsageError(f"{run.job} is still using its checkpoint.dir", hint)
+        time.sleep(_POLL_S)
 
 
 def _open_lock(directory: Path) -> int:

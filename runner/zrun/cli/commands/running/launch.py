@@ -34,7 +34,7 @@ from zrun.cli.launcher.task_job import JoinListener
 from zrun.cli.options import FILE, FOLDER, allow_changed_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
-from zrun.client import slurm_record
+from zrun.client import slurm_record, unlisted_runs
 from zrun.client.lookup import Target
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.client.stored import read_state
@@ -44,7 +44,7 @@ from zrun.core.states import JobState
 from zrun.core.strings.secret_references import replace_secrets_with_references, resolve_secret_references
 from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
 from zrun.formats import other_runs
-from zrun.launch import command_record, lost_runs, runs, slurm_runs
+from zrun.launch import command_record, lost_runs, runs, runs_on_volume, slurm_runs
 from zrun.launch.job_file import JobFile
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched, is_needless_stage
@@ -165,6 +165,11 @@ def launch(
     if fresh and resume is not None:
         raise UsageError("--fresh contradicts --resume", "keep one of the two")
 
+    if resume and unlisted_runs.is_path(resume):
+        entry = unlisted_runs.find_by_path(resume)
+        resume = entry.job
+        run_dir = entry.folder.parent
+
     allocation = slurm_job.from_env()
     # The batch script of `zrun resume` runs the run's stored job, and does not read the file.
     if allocation and resume and run_dir and (resumed := _find_resumed_job(run_dir)):
@@ -195,7 +200,8 @@ def launch(
     if not agents_have_own_zrun:
         # Let the ranks use this shell's Python, in case zrun is installed apart from it.
         spec = with_active_python(spec, env.snapshot())
-    runs_dir = choose_runs_folder(file.absolute().parent, run_dir)
+    is_submitted = on == "kubernetes" or address or (on == "slurm" and allocation is None)
+    runs_dir = choose_runs_folder(file.absolute().parent, run_dir, None if is_submitted else spec, resume)
     additions = job_input.additions(spec)  # what the command line and this shell have added to the job file
 
     if on == "slurm" and allocation is None:
@@ -342,11 +348,17 @@ def _find_way(on: str, agents: str | None, coordinator: str) -> Way:
     return Way.GIVEN_NODES
 
 
-def choose_runs_folder(project: Path, run_dir: Path | None) -> Path:
-    """Return the parent of the run directories, and tell the user what is surprising about the default."""
+def choose_runs_folder(project: Path, run_dir: Path | None, spec: JobSpec | None, resume: str | None) -> Path:
+    """Return the parent of the run directories, and tell the user what is surprising about the default.
+
+    `spec` is None for a job that is only submitted from here, and so does not run in this container.
+    """
     if run_dir is not None:
         return run_dir.absolute()
     folder = default_runs_folder(project)
+    if spec is not None and (on_volume := runs_on_volume.choose_folder(folder, spec, resume)):
+        console.say(f"zrun: {folder} would end with the container, so runs are stored in {on_volume}")
+        return on_volume
     if folder.parent != project:
         console.say(f"zrun: {project / 'runs'} is not writable, so runs are stored in {folder}")
     elif notice := sharing_notice(folder):

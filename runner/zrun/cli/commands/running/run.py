@@ -27,6 +27,7 @@ from zrun.cli.commands.running.launch import choose_runs_folder, warn_of_lost_ru
 from zrun.cli.launcher import descriptors
 from zrun.cli.launcher.task_job import TaskJoins
 from zrun.cli.output import console
+from zrun.client import unlisted_runs
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, SpecError, UsageError
 from zrun.core.host.warning_signals import WARNINGS
@@ -127,6 +128,9 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     """Build the job, run it in its form, and return the exit status."""
     if "fresh" in options and "resume" in options:
         raise Wrong("--fresh contradicts --resume", "keep one of the two")
+    if unlisted_runs.is_path(options.get("resume", "")):
+        entry = unlisted_runs.find_by_path(options["resume"])
+        options = options | {"resume": entry.job, "run-dir": str(entry.folder.parent)}
     step = _read_step(options)
     if form is Form.COMMAND and "dry-run" not in options:
         # The rank is no child of this process, but must inherit its open descriptors and ignored signals.
@@ -139,8 +143,9 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         console.put_document(to_yaml(request.spec).rstrip())
         return Exit.DONE
 
-    runs_dir = choose_runs_folder(Path.cwd(), Path(options["run-dir"]) if "run-dir" in options else None)
-    warn_of_lost_runs(runs_dir, is_chosen="run-dir" in options)
+    run_dir = Path(options["run-dir"]) if "run-dir" in options else None
+    runs_dir = choose_runs_folder(Path.cwd(), run_dir, request.spec, options.get("resume"))
+    warn_of_lost_runs(runs_dir, is_chosen=run_dir is not None)
     allowed_changes = [value for name, value in pairs if name == "allow-changed"]
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed_changes)
     if form is Form.LAUNCHER:
