@@ -45,14 +45,14 @@ def find_by_path(argument: str) -> RunEntry:
     for entry in registry.list_runs():
         if entry.job == path.name and is_same_folder(path, entry.folder):
             return entry  # it may name a standalone coordinator
-    if (found := _describe(path)) is None:
+    if (unlisted_entry := _describe(path)) is None:
         raise NotFoundError(f"{argument} is not a readable run directory", "give a path such as runs/JOB")
-    return found
+    return unlisted_entry
 
 
-def is_same_folder(one: Path, other: Path) -> bool:
+def is_same_folder(folder: Path, other: Path) -> bool:
     with suppress(OSError):
-        return one.samefile(other)
+        return folder.samefile(other)
     return False
 
 

@@ -348,7 +348,9 @@ def _find_way(on: str, agents: str | None, coordinator: str) -> Way:
     return Way.GIVEN_NODES
 
 
-def choose_runs_folder(project: Path, run_dir: Path | None, spec: JobSpec | None, resume: str | None) -> Path:
+def choose_runs_folder(
+    project: Path, run_dir: Path | None, spec: JobSpec | None = None, resume: str | None = None
+) -> Path:
     """Return the parent of the run directories, and tell the user what is surprising about the default.
 
     `spec` is None for a job that is only submitted from here, and so does not run in this container.
