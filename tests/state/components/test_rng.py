@@ -4,12 +4,15 @@ import random
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from tests.support.state.checkpointer import Folder, Job, save
 
 from zrun.state.components import rng
+from zrun.state.components.train_state import TrainState
 from zrun.watch.objects.global_states import preserve_states
 
 
@@ -70,6 +73,40 @@ def test_generator_states_can_be_captured_and_restored() -> None:
     rng.seed_step(9, 9, 9)
     rng.apply(held)
     assert draws() == first
+
+
+def job_with_generators() -> Job:
+    job = Job()
+    job.train_state = TrainState(job.model, streams=rng.RngState(seed=0, rank=0))
+    return job
+
+
+def test_a_checkpoint_keeps_the_normal_values_that_numpy_and_python_have_cached(tmp_path: Path) -> None:
+    """Both compute normal values in pairs, and keep the second for the next draw."""
+
+    def normal_draws() -> tuple[float, float]:
+        return float(np.random.standard_normal()), random.gauss()  # noqa: NPY002 - the stream scripts use
+
+    rng.seed_step(1, 2, 3)
+    normal_draws()
+    save(Folder(tmp_path).open(), job_with_generators(), 1)
+    expected = normal_draws()
+    Folder(tmp_path).restore(job_with_generators())
+    assert normal_draws() == expected
+
+
+def test_a_checkpoint_keeps_the_generator_of_each_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    generators = (torch.Generator().manual_seed(1), torch.Generator().manual_seed(2))
+    monkeypatch.setattr(rng, "device_generators", lambda: generators)
+
+    def device_draws() -> list[float]:
+        return [torch.rand(1, generator=generator).item() for generator in generators]
+
+    device_draws()
+    save(Folder(tmp_path).open(), job_with_generators(), 1)
+    expected = device_draws()
+    Folder(tmp_path).restore(job_with_generators())
+    assert device_draws() == expected
 
 
 def test_what_is_drawn_and_seeded_inside_leaves_no_trace_in_the_streams() -> None:
