@@ -9,10 +9,10 @@ permissions:
   contents: read
 
 jobs:
-  shards:
+  parts:
     runs-on: ubuntu-24.04
     outputs:
-      names: ${{ steps.list.outputs.names }}
+      options: ${{ steps.list.outputs.options }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -22,14 +22,15 @@ jobs:
         run: |
           import json, os, tomllib
           with open("tests/tiers.toml", "rb") as tiers, open(os.environ["GITHUB_OUTPUT"], "a") as output:
-              print("names=" + json.dumps(list(tomllib.load(tiers)["shards"])), file=output)
+              shards = [f"--all --shard {name}" for name in tomllib.load(tiers)["shards"]]
+              print("options=" + json.dumps([*shards, "--programs", "--kubernetes"]), file=output)
 
-  shard:
-    needs: shards
+  part:
+    needs: parts
     strategy:
       fail-fast: false
       matrix:
-        shard: ${{ fromJSON(needs.shards.outputs.names) }}
+        options: ${{ fromJSON(needs.parts.outputs.options) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
@@ -38,9 +39,9 @@ jobs:
       options: --privileged --init --cgroupns host --shm-size 8g
     env:
       ZRUN_TORCH_INDEX: https://download.pytorch.org/whl/cpu
-      SHARD: ${{ matrix.shard }}
+      OPTIONS: ${{ matrix.options }}
     steps:
-      - run: apt-get update && apt-get install -y bzip2 ca-certificates curl git procps python3-dev python3-venv
+      - run: apt-get update && apt-get install -y bzip2 ca-certificates curl g++ git iproute2 procps python3-dev python3-venv
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
@@ -48,7 +49,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: ./tests/run --all --shard "$SHARD"
+      - run: ./tests/run $OPTIONS
 
   newest-releases:
     runs-on: ubuntu-24.04

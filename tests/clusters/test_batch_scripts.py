@@ -37,6 +37,7 @@ def submit(login, is_own_script):
     return submit
 
 
+@pytest.mark.cgroups_v1
 def test_a_survived_oom_kill_prevents_neither_the_requeue_nor_the_success(login, slurm, submit, is_own_script):
     if not slurm.is_confined:
         pytest.skip("needs writable cgroups of version 1")

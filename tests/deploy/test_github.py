@@ -30,15 +30,16 @@ def test_the_workflow_runs_the_readmes_full_tests_and_a_story_of_each_framework_
     assert f'"{variable}"' in (ROOT / "deploy/install.py").read_text()
 
 
-def test_the_weekly_workflow_has_a_job_for_each_shard(tmp_path, monkeypatch):
+def test_the_weekly_workflow_has_a_job_for_each_shard_and_for_programs_and_kubernetes(tmp_path, monkeypatch):
     jobs = YAML(typ="safe").load(ROOT / ".github/workflows/weekly.yml")["jobs"]
     monkeypatch.chdir(ROOT)
     monkeypatch.setenv("GITHUB_OUTPUT", str(tmp_path / "output"))
-    exec(jobs["shards"]["steps"][-1]["run"], {})
+    exec(jobs["parts"]["steps"][-1]["run"], {})
 
-    output, _, names = (tmp_path / "output").read_text().partition("=")
-    assert json.loads(names) == list(tomllib.loads((ROOT / "tests/tiers.toml").read_text())["shards"])
-    assert f"needs.shards.outputs.{output}" in jobs["shard"]["strategy"]["matrix"]["shard"]
+    output, _, options = (tmp_path / "output").read_text().partition("=")
+    shards = tomllib.loads((ROOT / "tests/tiers.toml").read_text())["shards"]
+    assert json.loads(options) == [*(f"--all --shard {name}" for name in shards), "--programs", "--kubernetes"]
+    assert f"needs.parts.outputs.{output}" in jobs["part"]["strategy"]["matrix"]["options"]
 
 
 def test_the_weekly_job_with_the_newest_releases_names_tests_that_exist():

@@ -1,35 +1,14 @@
 """The README's job runs as shown, and its table says what the tests run."""
 
 import pytest
-from tests.combinations.table import rows
 from tests.docs.reader import ROOT, Reader
-from tests.support.e2e import own_writers
-from tests.support.e2e.strategies import JOBS
-
-README = ROOT / "README.md"
-LOOPS = {
-    "Trainer,": "trainer",
-    "Lightning,": "lightning",
-    "Your loop with": "session",
-    "Your loop,": "dcp",
-    "Accelerate,": "save_state",
-}
-
-
-def cells_of(first_words):
-    (line,) = [line for line in README.read_text().splitlines() if line.startswith(f"| {first_words}")]
-    return line.strip("| ").split(" | ")[2:]
+from tests.docs.readme_table import README, find_tests, read_cells
 
 
 def test_the_table_has_the_combinations_that_are_tested():
-    tested = {(row.loop, row.sharding) for row in rows()}
-    tested |= {("session", strategy) for strategy in JOBS["ddp_zero_fsdp_hsdp"]}
-    tested |= {(writer, strategy) for writer, strategy, *_ in own_writers.ROWS}
-    # Under ZeRO, a loop of one's own saves with DeepSpeed instead of DCP.
-    tested |= {("dcp", strategy) for writer, strategy, *_ in own_writers.ROWS if writer == "deepspeed"}
-    shardings = [title.lower().replace("-", "") for title in cells_of("Loop |")]
-    for first_words, loop in LOOPS.items():
-        assert cells_of(first_words) == ["Yes" if (loop, sharding) in tested else "-" for sharding in shardings]
+    tested = find_tests()
+    cells = read_cells()
+    assert cells == {cell: "Yes" if cell in tested else "-" for cell in cells}
 
 
 @pytest.mark.parametrize(

@@ -26,10 +26,12 @@ JOB_FIXTURES = {"make_job", "make_job_once", "sides"}
 pytest_plugins = [
     "tests.support.plugins.costs",
     "tests.support.plugins.disabled_hooks",
+    "tests.support.plugins.durations",
     "tests.forking.starts",
     "tests.support.plugins.frozen_heap",
     "tests.support.plugins.layers",
     "tests.support.plugins.no_processes",
+    "tests.support.plugins.release",
     "tests.support.plugins.scheduling",
 ]
 pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events", "tests.stories.promises")
@@ -55,6 +57,7 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "soak: only in ./tests/run --soak")
+    config.addinivalue_line("markers", "cgroups_v1: only on a machine with cgroups of version 1")
 
 
 def _requirements(item):
@@ -69,7 +72,7 @@ def _available(name):
     return shutil.which(name, path=os.pathsep.join(path)) is not None
 
 
-def _table(config, name):
+def read_table(config, name):
     return tomllib.loads((config.rootpath / "tests" / f"{name}.toml").read_text())
 
 
@@ -82,9 +85,9 @@ def _matching(items, prefix, *, required):
 
 def _mark_tiers(config, items, *, whole_suite):
     """Mark the job tests as long, except for those of the gate. Without --system, the gate has only the stories."""
-    claims = _table(config, "claims").values()
+    claims = read_table(config, "claims").values()
     claimed = {item for prefix in claims for item in _matching(items, prefix, required=whole_suite)[:1]}
-    listed = _table(config, "tiers")["gate"]
+    listed = read_table(config, "tiers")["gate"]
     gate = {item for prefix in listed for item in _matching(items, prefix, required=whole_suite)}
     for item in items:
         starts_job = item.nodeid.startswith(JOB_FOLDERS) or not JOB_FIXTURES.isdisjoint(item.fixturenames)
@@ -103,26 +106,31 @@ def shard_of(item, shards):
     return next(name for name, prefixes in shards.items() if test.startswith(tuple(prefixes)))
 
 
-def _keep(config, items, wanted):
+def keep(config, items, wanted):
     config.hook.pytest_deselected(items=[item for item in items if not wanted(item)])
     items[:] = filter(wanted, items)
 
 
+def is_whole_suite(config):
+    return config.args == ["tests"] and not config.getoption("--ignore") and not config.getoption("lf", False)
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(config, items):
-    whole_suite = config.args == ["tests"] and not config.getoption("--ignore") and not config.getoption("lf", False)
-    _mark_tiers(config, items, whole_suite=whole_suite)
+    _mark_tiers(config, items, whole_suite=is_whole_suite(config))
     if shard := config.getoption("--shard"):
-        shards = _table(config, "tiers")["shards"]
+        shards = read_table(config, "tiers")["shards"]
         if shard not in ("gate", *shards):
             raise pytest.UsageError(f"there is no shard {shard}; choose one of: gate {' '.join(shards)}")
-        _keep(config, items, lambda item: shard_of(item, shards) == shard)
+        keep(config, items, lambda item: shard_of(item, shards) == shard)
     if not config.getoption("--soak"):
-        _keep(config, items, lambda item: not item.get_closest_marker("soak"))
+        keep(config, items, lambda item: not item.get_closest_marker("soak"))
     if not config.getoption("--programs"):
-        _keep(config, items, lambda item: not item.nodeid.startswith("tests/programs/"))
+        keep(config, items, lambda item: not item.nodeid.startswith("tests/programs/"))
     if not config.getoption("--kubernetes"):
-        _keep(config, items, lambda item: "kubernetes" not in item.fixturenames)
+        keep(config, items, lambda item: "kubernetes" not in item.fixturenames)
+    if not Path("/sys/fs/cgroup/freezer").is_dir():  # that is chosen at boot, so nothing can install it
+        keep(config, items, lambda item: not item.get_closest_marker("cgroups_v1"))
     if config.getoption("--system") or config.getoption("--gpu"):
         return
     for item in items:
