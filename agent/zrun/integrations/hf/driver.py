@@ -33,6 +33,7 @@ from zrun.integrations.hf.stub import StubCheckpoint
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.source import Saved
+from zrun.state.components.weight_copies import following_load
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.loader_workers import OtherLoaders
 from zrun.state.loaders.reading import EpochReader
@@ -40,6 +41,8 @@ from zrun.state.resume import checkpoint_positions
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
 from zrun.state.resume.state_sequence import earlier_obstacle
 from zrun.state.tensors import allowance
+from zrun.watch.objects.wrappers import as_object_list
+from zrun.watch.rank.context import current_rank
 
 
 def create(
@@ -124,6 +127,7 @@ class ManagedLoop:
             # Trainer may load a checkpoint of its own instead. See which attributes that sets.
             for name in checkpoints.LOAD_METHODS:
                 self._load_patches.around(f"Trainer.{name}", self._attributes.around_load, on=self.trainer)
+            self._load_patches.around("Trainer._load_from_checkpoint", self._load_weights, on=self.trainer)
             return None
 
         self._saved = saved
@@ -134,6 +138,11 @@ class ManagedLoop:
         self._stub.disable_loading(self._load_patches)
         self._seek.expect_state()
         return str(self._stub.folder)
+
+    def _load_weights(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """An optimizer exists already if the script has passed one, or under FSDP."""
+        with following_load(current_rank(), self.trainer.model, as_object_list(self.trainer.optimizer)):
+            return original(*args, **kwargs)
 
     def plan(self, plan: Plan, loader: Any) -> bool:
         """Take Trainer's numbers of epochs and steps, and return whether the saved training is finished already."""

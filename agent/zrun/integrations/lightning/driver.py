@@ -29,6 +29,7 @@ from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.source import Saved, find_samples
 from zrun.restart.verify.results import Risk
 from zrun.state.attributes.attribute_state import LoadedAttributes
+from zrun.state.components.weight_copies import following_load
 from zrun.state.resume.managed_state import ManagedTraining, TrainingParts
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.framework import framework_steps_of
@@ -119,6 +120,13 @@ class ManagedLoop:
         self._resize.resizer.load(saved.position.get("samples"), saved.step)
         # Hold back the report that the training has begun, until its step is restored.
         progress.restoring.add(id(self.trainer))
+
+    def load_checkpoint(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Have Lightning load the weights, if it has a checkpoint. Under FSDP, it has created the optimizers by now."""
+        trainer = self.trainer
+        optimizers = trainer.optimizers if trainer.strategy.restore_checkpoint_after_setup else []
+        with following_load(current_rank(), trainer.lightning_module, optimizers):
+            return original(*args, **kwargs)
 
     def load(self, original: Callable[[], Any]) -> Any:
         """Note which attributes the script's load hooks set while Lightning loads a part of its own checkpoint."""

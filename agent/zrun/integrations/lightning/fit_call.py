@@ -140,6 +140,7 @@ def _choose(
         fit.loop = fit.guards.create_loop(create)
     if fit.loop is not None:
         fit.guards.stop_saving = partial(_stop_saving, fit.checkpoints, fit.loop)
+        original = partial(fit.loop.load_checkpoint, original)
 
     managed = None if fit.loop is None else fit.loop.managed
     # With `sealed`, only zrun's state can be chosen here, and ZrunCallback chooses among the checkpoints later.

@@ -87,6 +87,7 @@ class Scan(Walker):
         super().__init__()
         self.entries: dict[str, Entry] = {}
 
+        self._train_state = train_state
         self.models = _index_models(train_state, captured=captured)
         self._optimizers = with_nested(train_state.optimizers)
         others = self._optimizers | {
@@ -262,7 +263,7 @@ class Scan(Walker):
 
     @cached_property
     def _saved_storages(self) -> set[int]:
-        tensors: list[Any] = []
+        tensors: list[Any] = self._train_state.weight_copies()
         for model in self.models.values():
             tensors += (model.parameters | model.buffers).values()
             tensors += (buffers.get(name) for buffers, name in model.non_persistent.values())

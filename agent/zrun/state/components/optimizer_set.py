@@ -4,12 +4,14 @@
 
 Three things are saved:
 
-    master weights   tensors that only a nested optimizer holds, such as float32 copies of 16-bit parameters
+    master weights   tensors that an optimizer updates in the parameters' place, such as float32 copies of them
     the state        `optimizer.state` and the groups, by parameter name
     custom state     what an optimizer adds by overriding or hooking state_dict()
+
+weight_copies.py saves the copies that an optimizer holds outside its groups.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,6 +41,8 @@ class OptimizerSet:
     """Knows which optimizers update the flat tensors, or *partitions*, of an *engine* such as DeepSpeed."""
     initial_groups: dict[str, Groups]
     """The groups of each optimizer when it was first seen. One that appears later is added."""
+    copy_ids: Collection[int]
+    """The ids of the optimizers' tensors that are known to be copies of the weights."""
 
     def save(self, shards: list[Shard], values: dict[str, Any]) -> list[str]:
         """Add the tensors to `shards` and the rest to `values`. Return the reasons why any state is missing."""
@@ -57,9 +61,8 @@ class OptimizerSet:
     def load(self, source: CheckpointReader, skip: frozenset[str]) -> None:
         """Load in place, except the optimizers and parameters in `skip`."""
         tensors = self._master_weights()
-        for name, tensor in tensors.items():
-            if source.has_tensor(name) and _outermost(name) not in skip:
-                source.read_into_shard(make_shard(name, tensor, Replication.OWN))
+        for name, tensor in self._saved_masters(source, skip).items():
+            source.read_into_shard(make_shard(name, tensor, Replication.OWN))
         for saver in self.states():
             # Older checkpoints have no inner optimizers.
             if _outermost(saver.name) not in skip and saver.name in source.values:
@@ -75,6 +78,14 @@ class OptimizerSet:
                     # load_state_dict() replaces `state` and `param_groups`, which wrappers share. This puts them back.
                     with same_containers(with_nested(self.optimizers).values()):
                         custom_state.load(source, tensors | self.parameters)
+
+    def saved_master_ids(self, source: CheckpointReader, skip: frozenset[str]) -> set[int]:
+        """Return the ids of the master weights that `load` will restore."""
+        return set(map(id, self._saved_masters(source, skip).values()))
+
+    def _saved_masters(self, source: CheckpointReader, skip: frozenset[str]) -> dict[str, torch.Tensor]:
+        masters = self._master_weights().items()
+        return {name: tensor for name, tensor in masters if source.has_tensor(name) and _outermost(name) not in skip}
 
     def states(self) -> list[OptimizerState]:
         """Return a saver for each optimizer. A nested one gets none if an earlier saver covers the same state."""
@@ -125,15 +136,16 @@ class OptimizerSet:
         }
 
     def _master_weights(self) -> dict[str, torch.Tensor]:
-        """Return the tensors that nested optimizers update, and that belong to neither a model nor an engine."""
+        """Return the tensors that the optimizers update, and that belong to neither a model nor an engine."""
         known = {id(parameter) for parameter in self.parameters.values()} | self.engines.partitions_by_tensor_id.keys()
         masters: dict[str, torch.Tensor] = {}
         for name, optimizer in with_nested(self.optimizers).items():
-            # Skip the outermost optimizer, and any inner one that has the very same groups.
-            if _shares_state(optimizer, self.optimizers[_outermost(name)]):
+            # In the outermost groups, a tensor that is no copy belongs to a model that the script has not passed.
+            has_outermost_groups = _shares_state(optimizer, self.optimizers[_outermost(name)])
+            if has_outermost_groups and not self.copy_ids:
                 continue
             for index, parameter in enumerate(member for group in get_groups(optimizer) for member in group):
-                if id(parameter) not in known:
+                if id(parameter) not in known and (id(parameter) in self.copy_ids or not has_outermost_groups):
                     known.add(id(parameter))
                     masters[f"{name}/master-{index}"] = parameter
         return masters

@@ -39,6 +39,7 @@ from zrun.state.components.module_extras import ModuleExtras
 from zrun.state.components.optimizer import get_class_name, get_groups
 from zrun.state.components.optimizer_set import OptimizerSet
 from zrun.state.components.rng import RngState
+from zrun.state.components.weight_copies import WeightCopies, Weights
 from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, encode, flatten_into
@@ -138,6 +139,8 @@ class TrainState:
         self._initial = InitialLayout(models)
         self._requires_grad = RequiresGradFlags(models)
         self._initial_groups = {name: get_groups(optimizer) for name, optimizer in with_nested(self.optimizers).items()}
+        weights = self._weights()
+        self._copies = {name: WeightCopies(optimizer, weights) for name, optimizer in self._own_optimizers().items()}
         self._module_extras = {component: ModuleExtras(model) for component, model in self._all_modules().items()}
         """For each module, saves what its state_dict() omits: non-persistent buffers, and the eval mode."""
         self._own_dtypes = {
@@ -149,6 +152,17 @@ class TrainState:
             for component, model in models.items()
             for name, ddp in model.ddp.items()
         ]
+
+    def _own_optimizers(self) -> dict[str, Any]:
+        """Return the optimizers, also the unusual ones, except those whose master weights an engine describes."""
+        of_engines = {id(adapter.optimizer()) for adapter in self._engines.adapters.values()}
+        return {
+            name: value
+            for name, value in (self.optimizers | self.stateful).items()
+            if (name.startswith("optimizer") or isinstance(value, Optimizer))
+            and hasattr(value, "__dict__")
+            and not (id(value) in of_engines and self._engines.partitions(value) is not None)
+        }
 
     def set_stage(self, index: int, count: int) -> None:
         """Add a pipeline stage to all names, because other stages may use the same names for other state."""
@@ -164,6 +178,7 @@ class TrainState:
         self.optimizers = renamed(self.optimizers)
         self.stateful = renamed(self.stateful)
         self._initial_groups = renamed(self._initial_groups)
+        self._copies = renamed(self._copies)
         self._module_extras = renamed(self._module_extras)
         self._own_dtypes = renamed(self._own_dtypes)
         self._initial.rename(rename)
@@ -190,7 +205,12 @@ class TrainState:
         }
 
     def _optimizer_set(self) -> OptimizerSet:
-        return OptimizerSet(self.optimizers, self._indexes, self.parameters(), self._engines, self._initial_groups)
+        copy_ids = set(map(id, self.weight_copies()))
+        parameters = self.parameters()
+        return OptimizerSet(self.optimizers, self._indexes, parameters, self._engines, self._initial_groups, copy_ids)
+
+    def _weights(self) -> Weights:
+        return Weights(self.parameters(), self._engines.partitions_by_tensor_id)
 
     # Saving
 
@@ -237,6 +257,9 @@ class TrainState:
 
         other_shards, other_values = self._flatten_others()
         shards += custom_shards + other_shards
+        weights = self._weights()
+        for name, copies in self._copies.items():  # last, because any of the above may have them already
+            copies.save(name, weights, shards, values)
         _check_unique_names(shards)
         values |= other_values | self._requires_grad.save(self.parameters())
         if self.on_capture is not None:
@@ -288,11 +311,14 @@ class TrainState:
         models = self._reindex()
         self._engines.apply_casts()
         source.model_device = self.model_device()
+        for copies in self._copies.values():
+            copies.before_load(self._weights())
 
         for component, model in models.items():
             if component not in skip:
                 self._load_model(component, model, source, skip)
         self._engines.load_masters(source, skip)
+        self._load_copies(source, skip)
         self._optimizer_set().load(source, skip)
         for name, stateful in self.stateful.items():
             if name not in skip:
@@ -308,6 +334,13 @@ class TrainState:
         if custom:  # the round trip through state_dict() may be lossy, for example if it casts to half precision
             self._indexes[component] = index_module(self.models[component])
             load_tensors(component, self._indexes[component], source, skip)
+
+    def _load_copies(self, source: CheckpointReader, skip: frozenset[str]) -> None:
+        weights = self._weights()
+        restored = self._optimizer_set().saved_master_ids(source, skip)
+        is_weight_skipped = not skip.isdisjoint([*self.models, *weights.parameters])
+        for name, copies in self._copies.items():
+            copies.load(name, weights, source, is_skipped=is_weight_skipped or name in skip, restored=restored)
 
     def _load_stateful(self, name: str, stateful: Any, source: CheckpointReader, skip: frozenset[str]) -> None:
         if isinstance(stateful, nn.Module) and f"kind/{name}" not in source.values:
@@ -338,6 +371,7 @@ class TrainState:
         All ranks must call this. Returns warnings about state that could not be restored.
         """
         warnings = [text for ddp in self._ddp for text in ddp.resume(source)]
+        warnings += [text for name, copies in self._copies.items() for text in copies.describe_load(name)]
         self._requires_grad.load(self.parameters(), source)
         while self._deferred:
             self._deferred.pop()()
@@ -383,6 +417,11 @@ class TrainState:
             for component, model in self._indexes.items()
             for name, parameter in model.parameters.items()
         }
+
+    def weight_copies(self) -> list[torch.Tensor]:
+        """Return the optimizers' copies of the weights, which a save includes. Waits for no device."""
+        weights = self._weights()
+        return [tensor for copies in self._copies.values() for tensor in copies.tensors(weights)]
 
     def param_groups(self) -> list[dict[str, Any]]:
         """Return the parameter groups of all optimizers."""

@@ -9,6 +9,7 @@ from zrun.formats.checkpoint.manifest import (
     Manifest,
     without_rank,
 )
+from zrun.state.components import weight_copies
 from zrun.state.components.progress import SESSION_KEY, Progress
 from zrun.state.components.train_state import TrainState
 from zrun.state.tensors.rank_values import RANKS
@@ -32,6 +33,7 @@ _NAMES_FOR_USER: Final = {
 _UNREPORTED_PREFIXES: Final = (
     "rng/",
     "hook/",
+    weight_copies.PREFIX,
     "arrival/",
     "extra:trainer-data",
     "extra:fit-data",

@@ -189,7 +189,7 @@ class VariableWalk(_ScriptWalker):
 
     @cached_property
     def saved_tensors(self) -> list[torch.Tensor]:
-        tensors: list[Any] = []
+        tensors: list[Any] = self.train_state.weight_copies()
         for value in self._saved:
             tensors += [*value.parameters(), *value.buffers()] if isinstance(value, nn.Module) else tensors_in(value)
         for optimizer in self._optimizers.values():
