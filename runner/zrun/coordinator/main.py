@@ -29,6 +29,7 @@ from zrun.coordinator.leader import LEAD_LOST, STOPPED_BY_SIGNAL, Coordinator
 from zrun.coordinator.logger import create_logger, wrap_logger
 from zrun.coordinator.server.http import Listener
 from zrun.core import env
+from zrun.core.auth.exposed_token import close_token
 from zrun.core.errors import LaunchError, UsageError
 from zrun.core.host.private_files import make_folder
 from zrun.core.ipc.guest_server import Guest, GuestServer
@@ -46,6 +47,8 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
     log = create_logger()
     try:
         make_folder(config.state_dir)
+        if config.embedded:
+            _close_token(RunFolder(config.state_dir), log)
         token = RunFolder(config.state_dir).token
         listener = Listener(
             config.host, config.port, token, config.tls, log, plain_http=config.plain_http, aliases=config.aliases
@@ -58,6 +61,11 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
                     return code
     except OSError as error:
         raise LaunchError(f"the coordinator cannot run: {error}") from error
+
+
+def _close_token(folder: RunFolder, log: FilteringBoundLogger) -> None:
+    if close_token(folder):
+        log.warning("token exposed", why="other users could read it; the run's next launch replaces it")
 
 
 def _require_postgres_extra() -> None:
@@ -116,6 +124,7 @@ async def _serve_guest(host: Coordinator, routers: RouterFactories, guest: Guest
     def open_coordinator() -> Coordinator:
         output = opened.enter_context(contextlib.closing(BackgroundLogger(guest.log)))
         log = wrap_logger(output)
+        _close_token(guest.folder, log)
         listener = Listener(
             config.host,
             config.port,

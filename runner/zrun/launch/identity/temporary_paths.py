@@ -103,7 +103,8 @@ class TemporaryPaths:
         """
         parts = list(path.relative_to(root).parts)
         top = root.joinpath(*parts[:1])
-        is_private_folder = bool(parts) and top.is_dir() and stat.S_IMODE(top.stat().st_mode) == 0o700
+        # A new folder inherits the setgid bit, which Kubernetes' fsGroup sets on a volume such as /tmp.
+        is_private_folder = bool(parts) and top.is_dir() and top.stat().st_mode & 0o777 == 0o700
         # `mktemp -d` makes a private folder. If the project itself lies in that folder, its name still counts.
         if is_private_folder and not self._workdir.is_relative_to(top):
             parts[0] = _TEMPORARY

@@ -18,11 +18,12 @@ from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
+from zrun.launch.start.access_token import secure_token
 from zrun.launch.supervisor.start import request_resume, wait_for_end
 from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
 
 
-def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, choice: RunChoice) -> JobSpec:
+def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, choice: RunChoice, token: str) -> JobSpec:
     """Ask the run's next coordinator to resume it. Return the job with the run's seeding and count of attempts."""
     rollback = {}
     if isinstance(origin, Command):
@@ -34,7 +35,9 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     spec = keep_milestones(keep_seeding(spec, stored_spec), stored_spec)
     spec = same_command.continue_attempts(spec, folder, choice)
     # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
-    prepare_resume(folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.was_killed_by_slurm else "")
+    prepare_resume(
+        folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.was_killed_by_slurm else "", token=token
+    )
     return spec
 
 
@@ -52,14 +55,17 @@ def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
     return record["submission"]["rollback"] if is_unused else {}
 
 
-def prepare_resume(folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "") -> None:
+def prepare_resume(
+    folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "", token: str = ""
+) -> None:
     """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
 
     `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
-    again.
+    again. `token` is an access token that other nodes already have.
     """
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
+    secure_token(folder, token)
 
     # Clear the last launch's flags: that it resumed without `--resume`, that it ended in favour of an earlier
     # run, and what it launched.

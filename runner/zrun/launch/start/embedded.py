@@ -18,6 +18,7 @@ from zrun.client import registry, slurm_commands, slurm_record
 from zrun.client.lookup import is_supervised
 from zrun.client.stored import check_own
 from zrun.core import env
+from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files
 from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.resume_point import SavedWork
@@ -32,6 +33,7 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.same_command import Command
+from zrun.launch.start.access_token import secure_token
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.continued import continue_run
 from zrun.launch.start.plan_check import check_plan
@@ -91,13 +93,14 @@ def prepare_run(
         is_new = choice.folder is None or _is_only_submitted(choice, folder)
         if is_new:
             choice = replace(choice, folder=None)  # for the heading and the caller: no earlier run is continued
+            secure_token(folder, token)
         else:
-            spec = continue_run(spec, origin, folder, choice)
+            spec = continue_run(spec, origin, folder, choice, token)
 
         # Whether the run has waited for this allocation of its own Slurm job, after a submission or a requeue. This
         # must be asked before `_record_launch` notes that the allocation has begun it.
         is_same_slurm_job = slurm_runs.is_left_to_us(folder)
-        _store_job(spec, folder, backend, token)
+        _store_job(spec, folder, backend)
         _record_launch(origin, folder, choice, is_new=is_new)
         _register(spec, folder, observer, keeps_place=is_same_slurm_job)
 
@@ -186,6 +189,11 @@ def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> N
 
 def create_run(spec: JobSpec, origin: Origin) -> RunFolder:
     folder = runs.make_folder(origin.runs_dir, spec.name)
+    try:
+        secure_token(folder)
+    except UsageError:
+        shutil.rmtree(folder.root, ignore_errors=True)
+        raise
     if origin.fresh:
         request_resume(folder, {"fresh": True})  # a new run's first coordinator also reads this
     return folder
@@ -200,12 +208,10 @@ def _is_only_submitted(choice: RunChoice, folder: RunFolder) -> bool:
     return choice.is_submitted and not (folder.journal.exists() or folder.verdict_file.exists())
 
 
-def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend, token: str) -> None:
+def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
     if task := slurm_runs.own_task_number(spec):
         atomic_files.write_bytes(task_number_file(folder), task.encode())  # before the other tasks can find the run
     runs.write_job(folder, spec_to_dict(spec), to_yaml(spec), slurm_job.from_env())
-    if token:
-        atomic_files.write_bytes(folder.token, f"{token}\n".encode(), mode=0o600)
     write_backend(folder, backend)
 
 

@@ -47,7 +47,9 @@ def find_run(context: CommandContext, key: str) -> RunFolder | None:
     for folder in map(RunFolder, sorted(procfs.list_or_empty(Path(context.runs)))):
         with suppress(OSError):  # the run is another user's
             has_key = (join_records(folder) / key).exists()
-            if has_key and would_resume(context, folder) and not trust.why_untrusted(join_records(folder)):
+            # The modes are the user's decision, as for any run that resumes. `chmod -R g+rwX` must not hide this one.
+            places = (folder.root, join_records(folder))
+            if has_key and would_resume(context, folder) and not any(map(trust.describe_foreign_ownership, places)):
                 return folder
     return None
 

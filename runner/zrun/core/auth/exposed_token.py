@@ -1,0 +1,52 @@
+"""Deals with a run's token that other users could read, as after `chmod -R g+rX` or a mount with Kubernetes' fsGroup.
+
+A new launch replaces such a token. Within a launch, the job's agents and viewers still depend on it. So a coordinator
+that restarts only closes the file again, and leaves a marker for the next launch.
+"""
+
+import secrets
+from contextlib import suppress
+from pathlib import Path
+
+from zrun.core.errors import UsageError
+from zrun.core.host import atomic_files
+from zrun.core.run_dir import RunFolder
+
+
+def _marker(folder: RunFolder) -> Path:
+    return folder.root / "token-exposed"
+
+
+def _is_open_to_others(folder: RunFolder) -> bool:
+    with suppress(FileNotFoundError):  # the coordinator creates one
+        return bool(folder.token.lstat().st_mode & 0o077)
+    return False
+
+
+def was_exposed(folder: RunFolder) -> bool:
+    return _is_open_to_others(folder) or _marker(folder).exists()
+
+
+def replace_token(folder: RunFolder, token: str = "") -> None:
+    """Store `token`, or else a random one. Raises UsageError if the file system cannot keep it private."""
+    # The given token is written only once the place has proved to be private.
+    atomic_files.write_bytes(folder.token, f"{secrets.token_hex(32)}\n".encode())
+    if _is_open_to_others(folder):
+        raise UsageError(
+            f"the file system of {folder.root.parent} lets other users read every file, even a run's access token",
+            "mount it with private modes, such as file_mode=0600, or keep the runs elsewhere with --run-dir",
+        )
+    if token:
+        atomic_files.write_bytes(folder.token, f"{token}\n".encode())
+    _marker(folder).unlink(missing_ok=True)
+
+
+def close_token(folder: RunFolder) -> bool:
+    """Make an exposed token private again without changing it. Return whether it was exposed."""
+    if not _is_open_to_others(folder) or folder.token.is_symlink():
+        return False
+    with suppress(OSError):  # a full disk must not keep the coordinator from its job
+        _marker(folder).touch(0o600)
+    with suppress(OSError):  # the coordinator then refuses the token
+        folder.token.chmod(0o600)
+    return True

@@ -1,0 +1,86 @@
+"""A token that other users could read is replaced at the run's next launch, and never under a live job."""
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+
+from zrun.client.lookup import read_token
+from zrun.coordinator.server import http
+from zrun.core.auth.exposed_token import close_token
+from zrun.core.errors import UsageError
+from zrun.core.host import atomic_files
+from zrun.core.host.procfs import read_start_time
+from zrun.core.run_dir import RunFolder
+from zrun.launch import runs
+from zrun.launch.start.continued import prepare_resume
+from zrun.launch.supervisor import backend
+
+SHARED = "a-token-that-all-nodes-have"
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> RunFolder:
+    return runs.make_folder(tmp_path, "train")
+
+
+def launch_again(folder: RunFolder, token: str = "") -> str:
+    """Return the token that the run's next coordinator accepts."""
+    prepare_resume(folder, {}, {}, token=token)
+    return http.read_token(folder.token)
+
+
+def test_a_private_token_is_kept_in_silence(folder, capfd):
+    token = read_token(folder)
+    assert launch_again(folder) == token
+    assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize("mode", [0o640, 0o660, 0o604])
+def test_an_exposed_token_is_replaced_once(folder, capfd, mode):
+    exposed = read_token(folder)
+    folder.token.chmod(mode)
+    token = launch_again(folder)
+    assert token != exposed
+    assert "so it has a new one" in capfd.readouterr().err
+    assert launch_again(folder) == token
+
+
+def test_a_restarted_coordinator_keeps_the_token_and_the_next_launch_replaces_it(folder):
+    exposed = read_token(folder)
+    folder.token.chmod(0o660)
+    assert close_token(folder)
+    assert http.read_token(folder.token) == exposed
+    assert launch_again(folder) != exposed
+
+
+def test_the_token_of_a_surviving_agent_is_kept(folder):
+    agent = {"pid": os.getpid(), "started": read_start_time(os.getpid())}
+    atomic_files.write_json(folder.supervisor_state, {"host": socket.gethostname(), "agent": agent})
+    exposed = read_token(folder)
+    folder.token.chmod(0o660)
+    prepare_resume(folder, {}, {})
+    assert read_token(folder) == exposed
+
+
+@pytest.mark.parametrize("given_token", [SHARED, ""], ids=["the command", "zrun resume"])
+def test_the_token_of_all_nodes_is_closed_with_a_warning(folder, capfd, monkeypatch, given_token):
+    monkeypatch.setenv("ZRUN_TOKEN", SHARED)
+    backend.write(folder, backend.Backend(port=29500))
+    launch_again(folder, SHARED)
+    folder.token.chmod(0o660)
+    assert launch_again(folder, given_token) == SHARED
+    assert "give all nodes a new one" in capfd.readouterr().err
+
+
+def test_a_mount_with_fixed_modes_is_an_error_and_never_gets_the_given_token(folder, monkeypatch):
+    def write_open_file(path: Path, data: bytes) -> None:
+        path.write_bytes(data)
+        path.chmod(0o666)
+
+    monkeypatch.setattr(atomic_files, "write_bytes", write_open_file)
+    folder.token.chmod(0o666)
+    with pytest.raises(UsageError, match="lets other users read every file"):
+        launch_again(folder, SHARED)
+    assert read_token(folder) != SHARED
