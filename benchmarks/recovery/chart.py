@@ -6,6 +6,7 @@ from benchmarks.recovery.launchers import LAUNCHERS
 from benchmarks.recovery.results import FAULTS, JOBS, Results, launchers_of
 
 TITLE: Final = "Seconds from a fault to the next step"
+PEERS_NOTE: Final = "torchft continues without the failed rank. NVRx's in-process restart is left out."
 PANELS: Final = (("trainer", "kill"), *(("loop", fault) for fault in JOBS["loop"]))
 JOB_TITLES: Final = {"trainer": "unedited Trainer", "loop": "DDP loop"}
 COLUMNS: Final = 3
@@ -44,10 +45,10 @@ def draw_panel(results: Results, job: str, fault: str, longest_s: float) -> list
 def draw(results: Results) -> str:
     longest_s = max(results.next_step_s(job, name, fault) or 0 for job, fault in PANELS for name in launchers_of(job))
     width = 2 * MARGIN + COLUMNS * PANEL_WIDTH
-    height = HEADER + len(PANELS) // COLUMNS * PANEL_HEIGHT + MARGIN
-    note = (
+    height = HEADER + len(PANELS) // COLUMNS * PANEL_HEIGHT + ROW + MARGIN
+    method = (
         f"Medians of {results.settings.trials} faults, on CPUs. Hangs have a limit of {results.settings.limit_s:g} s. "
-        "torchft continues without the failed rank."
+        "The next step may be a repeated one."
     )
     shapes = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" viewBox="0 0 {width} {height}" role="img">',
@@ -55,7 +56,8 @@ def draw(results: Results) -> str:
         f"<style>{STYLE}</style>",
         '<rect class="page" width="100%" height="100%" rx="6"/>',
         f'<text class="title" x="{MARGIN}" y="28">{TITLE}</text>',
-        f'<text x="{MARGIN}" y="{height - MARGIN}">{note}</text>',
+        f'<text x="{MARGIN}" y="{height - ROW - MARGIN}">{method}</text>',
+        f'<text x="{MARGIN}" y="{height - MARGIN}">{PEERS_NOTE}</text>',
     ]
     for index, (job, fault) in enumerate(PANELS):
         row, column = divmod(index, COLUMNS)

@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import click
 import msgspec
@@ -86,16 +87,34 @@ class LaunchOptions:
     """Is told which run the launch has chosen."""
 
 
-class _WithOptionalResume(click.Command):
-    """`--resume` takes a value only after `=`. click would take the job file for one."""
+_HELP_SECTIONS: Final = {
+    "Change the job": ("--set", "--env", "--env-file", "--observe", "--capture-loop"),
+    "Choose the run": ("--fresh", "--resume", "--allow-changed", "--run-dir"),
+    "Run on several nodes": ("--on", "--agents", "--agent-zrun"),
+    "Submit to a coordinator": ("--coordinator", "--attach", "--once"),
+}
+
+
+class _LaunchCommand(click.Command):
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        title_by_flag = {flag: title for title, flags in _HELP_SECTIONS.items() for flag in flags}
+        sections: dict[str, list[tuple[str, str]]] = {title: [] for title in (*_HELP_SECTIONS, "Other options")}
+        for parameter in self.get_params(ctx):
+            if isinstance(parameter, click.Option) and (record := parameter.get_help_record(ctx)):
+                sections[title_by_flag.get(parameter.opts[-1], "Other options")].append(record)
+
+        for title, records in sections.items():
+            with formatter.section(title):
+                formatter.write_dl(records, col_max=20)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # `--resume` takes a value only after `=`. click would take the job file for one.
         end = args.index("--") if "--" in args else len(args)
         options = ["--resume=" if word == "--resume" else word for word in args[:end]]
         return super().parse_args(ctx, [*options, *args[end:]])
 
 
-@click.command(cls=_WithOptionalResume)
+@click.command(cls=_LaunchCommand)
 @click.argument("file", type=FILE)
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
