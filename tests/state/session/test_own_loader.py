@@ -444,6 +444,42 @@ def test_dataset_with_set_epoch_is_audited(tmp_path, cumulative):
         assert train_with_crashes(tmp_path, make, CRASHES) == train(make, session=False)
 
 
+class CountsPasses(IterableDataset):
+    def __init__(self):
+        self.passes = 0
+
+    def __iter__(self):
+        self.passes += 1
+        return iter(random.Random(self.passes).sample(range(11), 11))
+
+
+class ShufflesByEpoch(IterableDataset):
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter(random.Random(self.epoch + 1).sample(range(11), 11))
+
+
+def test_following_the_hint_about_persistent_workers_keeps_each_epochs_order(tmp_path):
+    def original():
+        return DataLoader(CountsPasses(), 3, num_workers=1, persistent_workers=True)
+
+    def as_hinted():
+        return DataLoader(ShufflesByEpoch(), 3, num_workers=1)
+
+    with attempt(tmp_path / "original"), pytest.raises(ResumeRiskError) as raised:
+        train(original, session=True)
+    assert "set_epoch(epoch)" in raised.value.hint
+
+    def batches_of(result):
+        return [entry for entry in json.loads(result)[0] if isinstance(entry[2], list)]
+
+    expected = batches_of(train(original, session=False))
+    assert len({tuple(samples) for _, index, samples in expected if index == 0}) == 3
+    assert batches_of(train_with_crashes(tmp_path / "hinted", as_hinted, CRASHES)) == expected
+
+
 def test_epoch_seeds_of_an_unseeded_script_are_restored(tmp_path):
     class Noise(IterableDataset):
         def __iter__(self):

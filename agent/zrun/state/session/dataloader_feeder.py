@@ -161,8 +161,9 @@ class DataLoaderFeeder(Feeder):
         elif not self._data.can_skip_by_index and getattr(self._data.base_loader, "persistent_workers", False):
             self._report_inexact_resume(
                 "persistent workers carry a stream's state across epochs",
-                "shuffle by the epoch instead of by that state: give the dataset a set_epoch(epoch), and seed each "
-                "shuffle with that number. Only then set persistent_workers=False, or all epochs may get one order",
+                "shuffle by the epoch instead of by that state: give the dataset a set_epoch(epoch) that seeds its "
+                "shuffle, and call it before each epoch. Only then set persistent_workers=False, or all epochs may "
+                "get one order",
             )
 
     def _report_inexact_resume(self, message: str, hint: str) -> None:
