@@ -110,6 +110,24 @@ def test_a_long_save_gets_one_line_and_no_incident_and_the_next_gets_no_line(kin
     assert job.train(MINUTE).stall(kind, Phase.SAVE, lasts_s=25 * MINUTE).lines == []
 
 
+@pytest.mark.parametrize(
+    ("kind", "phase"), [("idle", Phase.SAVE), ("kernel", Phase.EVAL), ("first-collective", Phase.SETUP)]
+)
+def test_earlier_work_in_a_phase_does_not_delay_the_naming_of_a_hang_but_earns_its_wait(kind, phase):
+    job = job_in(phase, "plain", 2)
+    job.stall("busy", phase, lasts_s=5 * MINUTE)
+    outcome = job.stall(kind, phase)
+    assert outcome.named_s <= MINUTE
+    assert 10 * MINUTE < outcome.ended_s <= 15 * MINUTE
+
+
+def test_a_save_that_works_and_then_waits_is_suspected_only_the_first_time():
+    job = aged()
+    assert job.stall("idle", Phase.SAVE, lasts_s=5 * MINUTE, works_s=2 * MINUTE).incidents == 1
+    second = job.train(MINUTE).stall("idle", Phase.SAVE, lasts_s=5 * MINUTE, works_s=2 * MINUTE)
+    assert (second.incidents, second.lines) == (0, [])
+
+
 def test_a_save_that_has_worked_beyond_the_timeout_may_still_pause():
     assert aged().stall("idle", Phase.SAVE, lasts_s=20 * MINUTE, works_s=12 * MINUTE).ended_s == NEVER
 

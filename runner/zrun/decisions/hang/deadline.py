@@ -122,7 +122,7 @@ def _can_resume(job: Job, event: Suspected) -> bool:
 
 def _earned_s(job: Job, stall: Stall) -> float:
     """Return the wait that the job's earlier pauses have earned."""
-    survived_s = max(job.longest_pause_s, stall.usual_s)
+    survived_s = max(job.longest_pause_s, stall.survived_s)
     ended_s = max(((incident.detected_s or 0.0) + incident.stood_s for incident in _unproved_hangs(job)), default=0.0)
     return max(_EARNED_FACTOR * survived_s, min(_EARNED_FACTOR * ended_s, _MOST_EARNED_BY_END_S))
 

@@ -82,6 +82,7 @@ class HangDetector:
         self._pause: Suspicion | None = None
         """The latest look at the current stall, whether or not that is a suspicion."""
         self._pause_phase = (Phase.BOOT, "")
+        self._was_pause_idle = False
         self._suspended = False
         self._suspension_ended_at = -math.inf
         self._first_step = self._learned_step = 0
@@ -207,10 +208,13 @@ class HangDetector:
     def _follow_pause(self, suspicion: Suspicion | None, live_ranks: Mapping[int, ObservedRank]) -> None:
         """Keep the latest look at a stall, and learn the stall's length once it is over."""
         if self._pause is not None and self._pause.has_progressed(live_ranks):
-            self.limits.record_completed_pause(*self._pause_phase, min(self._pause.no_progress_s.values()))
+            seconds = min(self._pause.no_progress_s.values())
+            self.limits.record_completed_pause(*self._pause_phase, seconds, was_idle=self._was_pause_idle)
             self._pause = None
         if suspicion is not None and suspicion.event.stall is not None and not suspicion.event.timed_out:
             first = live_ranks[suspicion.event.ranks[0]]
+            was_idle = self._pause is not None and self._was_pause_idle
+            self._was_pause_idle = was_idle or not suspicion.event.stall.activity.is_work
             self._pause = suspicion
             self._pause_phase = (first.row.phase, first.custom_phase_name)
 

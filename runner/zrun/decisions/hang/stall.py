@@ -32,8 +32,10 @@ class Stall(msgspec.Struct, frozen=True):
     """A rank waits for the others to create a process group. Only its stack shows that, and not since when."""
     in_first_collective: bool = False
     """The ranks are stuck where they connect: in a process group's first collective, or all in its creation."""
-    usual_s: float = 0.0
+    survived_s: float = 0.0
     """The longest pause that the job has completed in this phase."""
+    usual_s: float = 0.0
+    """The longest of those that is like this one. A pause that was all work does not make an idle stall usual."""
 
     # These are None unless a rank waits for the suspects.
     awaited_since: float | None = None

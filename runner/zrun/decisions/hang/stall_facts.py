@@ -73,7 +73,10 @@ def describe_stall(
         before_steps=not any(RowFlag.STEPPING in observed.row.flags for observed in live_ranks),
         awaits_group=Wait.JOINS in context.deliberate_waits.values(),
         in_first_collective=_are_connecting(diagnosis, live_ranks),
-        usual_s=context.limits.usual_pause_s(first.row.phase, first.custom_phase_name),
+        survived_s=context.limits.longest_pause_s(first.row.phase, first.custom_phase_name),
+        usual_s=context.limits.longest_pause_s(
+            first.row.phase, first.custom_phase_name, idle_only=not activity.is_work
+        ),
         awaited_since=awaited_since,
         bare_timeout_s=bare_s,
         timeout_s=wait_limit(context.watchdog, context.collective_wait_limit, longest_phase).seconds if waits else None,

@@ -29,7 +29,8 @@ EXIT_S: Final = 60.0
 _CUSTOM_PREFIX: Final = "own:"
 """Precedes the name of a custom phase in `phases_s`, to keep it apart from the built-in phases."""
 _PAUSE_PREFIX: Final = "pause:"
-"""Precedes a phase's name in `phases_s` for the longest pause that was completed in that phase."""
+_IDLE_PAUSE_PREFIX: Final = "idle-pause:"
+"""These precede a phase's name in `phases_s` for its longest completed pause, and its longest that was not all work."""
 _RECENT_STEPS: Final = 256
 """The number of step samples retained; about one is taken per second."""
 _RECENT_PAUSES: Final = 8
@@ -108,12 +109,14 @@ class Limits:
         """Record the duration of a suspected hang that resolved without intervention."""
         self._pauses = [*self._pauses, seconds][-_RECENT_PAUSES:]
 
-    def record_completed_pause(self, phase: Phase, own: str, seconds: float) -> None:
+    def record_completed_pause(self, phase: Phase, own: str, seconds: float, *, was_idle: bool) -> None:
         """Record a stall that has ended by itself in this phase, whether or not it was suspected."""
-        self._phases[_PAUSE_PREFIX + _key(phase, own)] = max(self.usual_pause_s(phase, own), seconds)
+        for prefix in (_PAUSE_PREFIX, _IDLE_PAUSE_PREFIX) if was_idle else (_PAUSE_PREFIX,):
+            name = prefix + _key(phase, own)
+            self._phases[name] = max(self._phases.get(name, 0.0), seconds)
 
-    def usual_pause_s(self, phase: Phase, own: str) -> float:
-        return self._phases.get(_PAUSE_PREFIX + _key(phase, own), 0.0)
+    def longest_pause_s(self, phase: Phase, own: str, *, idle_only: bool = False) -> float:
+        return self._phases.get((_IDLE_PAUSE_PREFIX if idle_only else _PAUSE_PREFIX) + _key(phase, own), 0.0)
 
     def learned_timings(self) -> LearnedTimings:
         """Return the timings to pass to the next attempt."""

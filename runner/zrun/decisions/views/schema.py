@@ -536,7 +536,7 @@ class StallStatus(TypedDict):
 
     `activity` is idle, busy, blocked, waiting, stuck or locked. zrun ends the attempt at `ends_at` unless the ranks go
     on. If it never will, that is null, and `why_not_ended` has the reason. `usual_s` is the longest pause that the job
-    has completed in this phase.
+    has completed in this phase. Unless the ranks work, a pause that was all work does not count there.
     """
 
     incident: int | None
