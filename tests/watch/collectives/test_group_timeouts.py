@@ -42,6 +42,13 @@ def test_torch_enforces_the_timeout_if_zrun_ends_no_hangs(start, collective_s, e
     assert start(collective_s=collective_s).of(dist.group.WORLD)[0] == expected
 
 
+def test_the_creation_of_a_group_begins_with_progress(start, monkeypatch):
+    were_initialized = []
+    monkeypatch.setattr(RankContext, "report_progress", lambda _: were_initialized.append(dist.is_initialized()))
+    start()
+    assert were_initialized == [False]
+
+
 @pytest.mark.disables_hooks
 def test_an_error_in_the_hook_leaves_torchs_default(start, capsys):
     timeouts = start(longest_wait_s="not a number")

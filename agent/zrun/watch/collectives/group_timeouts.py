@@ -26,6 +26,7 @@ class GroupTimeouts:
     """Replaces torch's default timeout whenever torch asks for it, and remembers the timeout of each new group."""
 
     def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
         self._settings = rank.settings
         self._default_by_timeout: dict[float, float] = {}
         """For each timeout that zrun has chosen, the default of torch that it has replaced, in seconds."""
@@ -47,7 +48,7 @@ class GroupTimeouts:
 
     def adopt(self, earlier: "GroupTimeouts") -> None:
         """Take over the known groups when a process that the script has started gets a new RankContext."""
-        vars(self).update(vars(earlier))
+        vars(self).update(vars(earlier), _rank=self._rank)
 
     def of(self, group: Any) -> tuple[float, float]:
         """Return the group's actual timeout, and its timeout under torchrun. Both are 0.0 if they are unknown."""
@@ -70,6 +71,8 @@ class GroupTimeouts:
 
     def _record(self, *args: Any, **kwargs: Any) -> Observation:
         """Note the timeout of a new group, which torch creates at the `yield`."""
+        # Ranks may connect in this call. A wait for that is a new stall, and not part of the work that came before.
+        self._rank.report_progress()
         result, error = yield
         if error is None and hasattr(group := result[0], "group_name"):  # a rank outside the group gets a placeholder
             (timeout,) = (argument for argument in (*args, *kwargs.values()) if isinstance(argument, timedelta))
