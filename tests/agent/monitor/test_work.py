@@ -9,7 +9,7 @@ import threading
 import pytest
 from tests.e2e.conftest import until
 
-from zrun.agent.monitor.blocked_threads import is_locked
+from zrun.agent.monitor.blocked_threads import is_locked, waits_for_file_system
 from zrun.agent.monitor.work import MainThread, Totals, WorkMeter, read_main_thread
 from zrun.core.host import procfs
 
@@ -112,3 +112,18 @@ def test_a_process_is_locked_only_if_nothing_can_wake_it(before, wait, locked, t
                 assert not is_locked(worker.pid)
         finally:
             worker.kill()
+
+
+def test_a_thread_in_uninterruptible_sleep_counts_as_blocked(tmp_path):
+    # posix_spawn keeps its caller in state D until the child has opened its files.
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+    spawn = f"os.posix_spawn('/bin/true', ['true'], {{}}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, '{fifo}', 0, 0)])"
+    program = f"import os, sys; {spawn}; print(flush=True); sys.stdin.read()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as rank:
+        try:
+            until("it is blocked", lambda: procfs.children(rank.pid) and waits_for_file_system(rank.pid))
+        finally:
+            fifo.write_bytes(b"")
+        rank.stdout.readline()
+        assert not waits_for_file_system(rank.pid)
