@@ -111,3 +111,9 @@ def test_an_idle_start_is_a_finding_until_it_goes_on():
     assert finding.text == "before the first step, rank 0 has been idle for 45 s at train.py:7"
     assert start_finding(job.train(10.0).detector.active_suspicion, {}).over
     assert start_finding(stalled("idle").detector.active_suspicion, {1: "train.py:7"}).over
+
+
+def test_ranks_that_try_to_connect_are_no_idle_start():
+    job = StallingJob()
+    job.stall("unconnected", Phase.SETUP, lasts_s=55.0, goes_on=False)
+    assert start_finding(job.detector.active_suspicion, {0: "train.py:7"}).over

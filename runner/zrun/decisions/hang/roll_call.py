@@ -44,7 +44,7 @@ def summarize_stall(diagnosis: Diagnosis, total: int) -> str:
         case "behind" if waiting and all(observed.joins_group for observed in waiting):
             return f"{others} creating a process group; {who} missing{details}"
         case "all-stuck" if all(observed.joins_group for observed in culprits):
-            return f"{who_or_all} creating a process group for {duration}{first_details}"
+            return f"{who_or_all} creating a process group{first_details}"
         case "not-arrived" | "behind" if waiting and all(observed.row.is_in_meeting for observed in waiting):
             return f"{others} waiting; {who} missing{details}"
         case "behind" if collective and culprits[0].is_in_collective and RowFlag.GIL_HELD in culprits[0].row.flags:

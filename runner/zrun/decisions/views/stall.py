@@ -65,7 +65,9 @@ def stall_view(
 def start_finding(suspicion: Suspected | None, lines: Mapping[int, str]) -> Finding:
     """Return the finding that suspects are idle before their first step, or its withdrawal."""
     stall = suspicion.stall if suspicion is not None else None
-    is_idle_start = stall is not None and stall.before_steps and not stall.activity.is_work
+    is_idle_start = (
+        stall is not None and stall.before_steps and not (stall.activity.is_work or stall.in_first_collective)
+    )
     if suspicion is None or not is_idle_start or suspicion.ranks[0] not in lines:
         return Finding("slow", _START_STALLED, "", over=True)
     who = format_ranks_with(suspicion.ranks, "has", "have")
