@@ -31,16 +31,16 @@ def reference(tmp_path_factory):
     return json.loads(path.read_text(), parse_constant=lambda _: "diverged")
 
 
+def cases():
+    """CI only kills the first job. The long rows have that kill too."""
+    yield pytest.param(JOBS["ddp_zero_fsdp_hsdp"], ["kill"], id="killed-ddp_zero_fsdp_hsdp", marks=pytest.mark.extended)
+    for name, strategies in JOBS.items():
+        yield pytest.param(strategies, [], id=f"undisturbed-{name}", marks=pytest.mark.long)
+        yield pytest.param(strategies, ["kill", "hang", "preempt"], id=f"every_fault-{name}", marks=pytest.mark.long)
+
+
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("strategies", list(JOBS.values()), ids=list(JOBS))
-@pytest.mark.parametrize(
-    "faults",
-    [
-        pytest.param(["kill"], id="killed", marks=pytest.mark.extended),
-        pytest.param([], id="undisturbed", marks=pytest.mark.long),
-        pytest.param(["kill", "hang", "preempt"], id="every_fault", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize(("strategies", "faults"), list(cases()))
 def test_a_job_ends_with_the_weights_of_plain_torchrun(make_job, reference, strategies, faults):
     job = make_job(
         " ".join([str(SCRIPTS / "strategy_session.py"), ",".join(strategies), *faults]),

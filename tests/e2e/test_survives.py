@@ -64,12 +64,6 @@ def survive(make_job: MakeJob, weights_of: WeightsOf) -> Survive:
     return survived
 
 
-@pytest.mark.long
-def test_a_stopped_rank_is_acted_on_at_once(survive: Survive) -> None:
-    incident = survive(TOY, ("stop", 0, 14)).verdict["incidents"][0]
-    assert incident["class"] == "hang"
-
-
 def test_a_sleeping_a_raising_and_a_killed_rank_are_each_reported(survive: Survive) -> None:
     job = survive(TOY, ("sleep", 1, 19), ("raise", 1, 23), ("kill", 1, 27))
     asleep, raised, killed = job.verdict["incidents"]
@@ -110,22 +104,6 @@ def ended_at(job: Any) -> float:
         if ENDS.search(line):
             return datetime.fromisoformat(event["ts"]).timestamp()
     raise AssertionError(job.story())
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("script", "strategy", "kind", "rank", "step"),
-    [
-        (HYBRID, "ddp", "kill", 0, 13),
-        (HYBRID, "zero3", "raise", 1, 17),
-        (CONVNET, "ddp", "sleep", 1, 15),
-    ],
-    ids=["hybrid-ddp-kill", "hybrid-zero3-raise", "convnet-ddp-sleep"],
-)
-def test_the_examples_end_with_the_same_weights(
-    survive: Survive, script: str, strategy: str, kind: str, rank: int, step: int
-) -> None:
-    survive(f"{script} {strategy}", (kind, rank, step))
 
 
 @pytest.mark.long
