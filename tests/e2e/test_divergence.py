@@ -6,7 +6,7 @@ import math
 import sys
 
 import pytest
-from tests.e2e.conftest import SCRIPTS
+from tests.e2e.conftest import SCRIPTS, fetch_status
 from tests.forking import starts
 
 SCRIPT = SCRIPTS / "diverges.py"
@@ -16,10 +16,22 @@ def steps_on_disk(folder):
     return sorted(int(path.name.removeprefix("step-")) for path in folder.glob("step-*"))
 
 
+def has_memory_sample(job):
+    runs = (path.parent for path in job.folder.glob("runs/*/coordinator.json"))
+    served = (fetch_status(run / "coordinator.json", run / "token", f"{run.name}/series") for run in runs)
+    return any(any(series.get("usage", {}).get("rank_memory_bytes", ())) for series in served)
+
+
 @pytest.mark.parametrize(("kind", "nproc"), [("dataloader", 2), pytest.param("loader", 1, marks=pytest.mark.long)])
 def test_a_diverged_run_is_reported_and_rolled_back(make_job, kind, nproc):
     job = make_job(f"{SCRIPT} {kind}", nproc=nproc)
-    assert job.run() == 0, job.story()
+    # Memory is sampled by the clock, and these 60 steps can end before the first sample is due.
+    hold = job.folder / "hold"
+    hold.touch()
+    job.start()
+    job.until("a sample of the ranks' memory", lambda: has_memory_sample(job))
+    hold.unlink()
+    assert job.finish() == 0, job.story()
     text = f"loss became nan at step 25 on rank {nproc - 1}"
     way_back = f"zrun resume {job.run_dir.name} --step 20"
     assert job.output().count(text) == 1, job.output()

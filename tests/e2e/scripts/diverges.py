@@ -1,12 +1,15 @@
 """`KIND [SKIP...]`: the 25th batch makes the weights NaN. KIND is loader, dataloader or plain, which uses no zrun.
 
-The plain loop leaves out the batches numbered SKIP. The last rank alone reports the loss.
+The plain loop leaves out the batches numbered SKIP. After step 1, the last rank alone reports the loss.
+After the training, the script waits while the file `hold` exists.
 """
 
 import hashlib
 import itertools
 import os
 import sys
+import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -41,8 +44,11 @@ else:
     with Session(model=model, optimizer=optimizer, data=loader) as run:
         for (x,) in run.steps(total=TOTAL):
             loss = train(x, poisoned="-s000025-" in run.batch_id)
-            if dist.get_rank() == int(os.environ["WORLD_SIZE"]) - 1:
+            # A rank that has never reported a loss would have its backward passes watched, and might be named first.
+            if run.step == 1 or dist.get_rank() == int(os.environ["WORLD_SIZE"]) - 1:
                 run.report(loss=loss, spike=1000.0 * (run.step == 7))
             if run.step % 20 == 0:
                 run.report(note="=1+1")
+while Path("hold").exists():
+    time.sleep(0.05)
 print(f"weights sha256={hashlib.sha256(str(model.weight.tolist()).encode()).hexdigest()}")
