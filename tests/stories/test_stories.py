@@ -66,6 +66,7 @@ PLOTS = [
     ("unshared-first-node-lost", [LoseNode(0), LookFromSecondNode()], UNSHARED, "", "trainer"),
     ("unshared", UNSHARED_FAULTS, UNSHARED, "", "trainer lightning session"),
     # GPUs
+    ("kill", [Kill()], GPU, "fsdp session_fsdp", ""),
     ("unshared", [Kill()], GPU | UNSHARED, "", "fsdp"),
     ("blocking-snapshots", [Snapshots(overlap=False), Kill()], GPU, "", "trainer lightning session_fsdp"),
     ("overlapped-snapshots", [Snapshots(overlap=True), Kill()], GPU, "", "trainer lightning session_fsdp"),
