@@ -289,7 +289,16 @@ RULE: Final = Block(
     ),
 )
 
-RESTART: Final = Block(
+
+class RestartBlock(Block):
+    def show(self, value: Any) -> Any:
+        """Leave out the fields that would ask for restarts, if the policy only follows from `rules` or `args`."""
+        is_implied = value.policy == "on-failure" and not value.is_requested
+        omitted = ("policy", "max_restarts", "budgets") if is_implied else ()
+        return {name: part for name, part in super().show(value).items() if name not in omitted}
+
+
+RESTART: Final = RestartBlock(
     job.Restart,
     (
         Field(

@@ -134,6 +134,16 @@ class Restart(_Data, frozen=True):
     rules: list[Rule] = []
     args: list[str] = []
     outage_wait_s: float = OUTAGE_WAIT_S
+    request_explicit: bool = False
+    """The job asks for restarts, although its values are those that its `rules` or `args` alone would give."""
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether the user has set `max_restarts`, a budget or the policy `on-failure`."""
+        default = Restart()
+        has_limits = (self.max_restarts, self.budgets) != (default.max_restarts, default.budgets)
+        is_policy_set = self.policy == "on-failure" and not (self.rules or self.args)
+        return has_limits or is_policy_set or self.request_explicit
 
 
 class Data(_Data, frozen=True):
@@ -447,6 +457,8 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
         del fields["active_python"]  # older releases refuse a field that they do not know
     if spec.restart.outage_wait_s == OUTAGE_WAIT_S:
         del fields["restart"]["outage_wait_s"]
+    if not spec.restart.request_explicit:
+        del fields["restart"]["request_explicit"]
     if not spec.watchdog.explicit_defaults:
         del fields["watchdog"]["explicit_defaults"]
     if spec.torchrun is not None and not spec.is_task:

@@ -20,7 +20,7 @@ from zrun.core.strings.redact import Redactor
 from zrun.spec.field_types.kinds import BAD, describe_node
 from zrun.spec.fields import JOB, paths
 from zrun.spec.host_check import check_machine, find
-from zrun.spec.job import JobSpec, apply_observe
+from zrun.spec.job import JobSpec, Restart, apply_observe
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.overrides import apply_overrides, variables
 from zrun.spec.resolve import expand_variables, list_secrets
@@ -32,7 +32,7 @@ from zrun.spec.syntax.parser import BadYaml, parse
 from zrun.spec.syntax.problem import Problem, Problems, Source, Span, shorten
 
 MAX_BYTES: Final = 1 << 20
-_ASKS_FOR_RESTARTS: Final = ("max_restarts", "budgets", "rules", "args")
+_CONFIGURES_RESTARTS: Final = frozenset({"max_restarts", "budgets", "rules", "args"})
 
 
 def load_job(
@@ -202,18 +202,26 @@ def _spec(root: MappingNode, folder: Path, problems: Problems) -> JobSpec | None
         resume = str(parse_location(resume, folder))
     checkpoint = replace(spec.checkpoint, resume=resume)
 
-    # A job that configures its restarts has asked for them, so its default policy is on-failure.
-    restart = spec.restart
-    restart_node = root.get("restart")
-    if isinstance(restart_node, MappingNode) and restart_node.get("policy") is None:
-        restart_fields = filter(None, map(restart_node.get, _ASKS_FOR_RESTARTS))
-        # A field without a value, such as a bare `rules:`, asks for nothing.
-        asks_for_restarts = any(not (isinstance(value, Scalar) and value.empty) for value in restart_fields)
-        if asks_for_restarts:
-            restart = replace(restart, policy="on-failure")
+    restart = _resolve_restart(spec.restart, root)
 
     normalized = os.path.normpath(workdir)  # symlinks stay, so that a shared directory has the same path on every node
     return apply_observe(replace(spec, workdir=normalized, python=python, checkpoint=checkpoint, restart=restart))
+
+
+def _resolve_restart(restart: Restart, root: MappingNode) -> Restart:
+    """Add what follows from which fields the job sets, whatever their values are."""
+    block = root.get("restart")
+    if not isinstance(block, MappingNode):
+        return restart
+    # A field without a value, such as a bare `rules:`, asks for nothing.
+    nodes = {name: node for name in _CONFIGURES_RESTARTS if (node := block.get(name)) is not None}
+    configured = {name for name, node in nodes.items() if not (isinstance(node, Scalar) and node.empty)}
+    has_policy = block.get("policy") is not None
+    if configured and not has_policy:
+        restart = replace(restart, policy="on-failure")
+
+    is_requested = restart.policy == "on-failure" and (has_policy or bool(configured & {"max_restarts", "budgets"}))
+    return replace(restart, request_explicit=is_requested and not restart.is_requested)
 
 
 def _check(spec: JobSpec, root: MappingNode, caller: Mapping[str, str] | None, problems: Problems) -> None:

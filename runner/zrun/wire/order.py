@@ -92,6 +92,8 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """Save after this step, because an earlier attempt raised an exception before it completed the next step."""
     after_fix: bool = False
     """The user has resumed the job after it failed, so edits to its code are expected."""
+    has_outside_ranks: bool = False
+    """An earlier attempt's process group had ranks that belong to no node of this job."""
 
     @property
     def has_uneven_nodes(self) -> bool:

@@ -55,6 +55,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         torchrun_form=spec.torchrun is not None,
         limited_fields=limited_entries(spec),
         secrets=list(spec.secrets),
+        has_outside_ranks=plan.has_outside_ranks,
     )
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core import env
+from zrun.core.diagnosis.risks import OUTSIDE_RANKS
 from zrun.core.host.file_system import is_network
 from zrun.core.ipc.events import has_spawned_group
 from zrun.core.resume_advice import advise_on_unused_save
@@ -95,6 +96,11 @@ class Handover:
         """Whether the saves of earlier attempts belong to several trainings, which zrun cannot tell apart."""
         return history.has_concurrent_groups(self._entries)
 
+    @property
+    def has_outside_ranks(self) -> bool:
+        """Whether the script trains with ranks of another job, which would not be passed the same checkpoint."""
+        return self._rank.settings.has_outside_ranks or self._rank.has_risk(OUTSIDE_RANKS)
+
     def _is_left_to_others(self) -> bool:
         """Whether to pass nothing, because zrun has its own checkpoint, a framework trains, or the saves are mixed."""
         return self._rank.settings.committed is not None or self.uses_framework() or self.has_mixed_saves
@@ -144,7 +150,7 @@ class Handover:
 
     def checkpoint_for_option(self) -> Checkpoint | None:
         """Return the checkpoint to pass through the script's resume option, or None to leave that option alone."""
-        if self._is_left_to_others():
+        if self._is_left_to_others() or self.has_outside_ranks:
             return None
         if self.is_withheld:  # zrun restores the loop itself
             return None
@@ -188,7 +194,7 @@ class Handover:
         settings = self._rank.settings
         if self.option is not None and self.option.is_set:
             return f"through the {self.option.name} that it is given"
-        if settings.resume == "never":
+        if settings.resume == "never" or self.has_outside_ranks:
             return None
 
         # `restart.args` needs a checkpoint only if it has a placeholder such as {checkpoint}. An option always does.
@@ -206,6 +212,8 @@ class Handover:
         """What the user can do about a script that has not resumed."""
         if self._rank.settings.resume == "never":
             return "zrun passes the script no checkpoint, because checkpoint.resume is never."
+        if self.has_outside_ranks:
+            return "zrun passes the script no checkpoint, because its process group has ranks outside this job."
         is_command = self._rank.settings.torchrun_form
         if self._rank.settings.restart_args:
             return advise_on_unused_save("", "", has_restart_args=True, is_command=is_command)

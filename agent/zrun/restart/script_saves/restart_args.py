@@ -25,7 +25,9 @@ def extra_arguments(rank: RankContext) -> list[str]:
         return []
     if settings.resume == "never" and rank.rank == 0:
         rank.warn("restart.args are not applied, because checkpoint.resume is never; remove one of the two")
-    if settings.resume == "never" or rank.attempt < 2:
+    if settings.has_outside_ranks and rank.rank == 0:
+        rank.warn("restart.args are not applied: the ranks outside this job might not get them")
+    if settings.resume == "never" or settings.has_outside_ranks or rank.attempt < 2:
         return []
 
     env.put(env.RESTART_ARGS_DECIDED, "1")

@@ -3,6 +3,7 @@
 Unused groups are included, because a deadlock across groups can occur in the very first collective.
 """
 
+import os
 import sys
 import time
 import zlib
@@ -11,6 +12,7 @@ from typing import Final
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
 from zrun.watch.collectives.group_timeouts import GroupTimeouts
+from zrun.watch.process.outside_ranks import OutsideRanks
 from zrun.watch.rank.context import RankContext
 
 _RECHECK_S: Final = 2.0
@@ -48,6 +50,8 @@ class GroupReporter:
                 self._reported[name] = timeouts
                 code = zlib.crc32(name.encode())  # the number by which the heartbeat block refers to this group
                 actual_s, under_torchrun_s = timeouts
+                if group.size() > self._rank.world_size:
+                    self._rank.part(OutsideRanks).watch(os.getpid())
                 has_all_ranks = group.size() == self._rank.world_size
                 self._rank.note(
                     RankEventKind.GROUP,

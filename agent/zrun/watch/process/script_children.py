@@ -29,8 +29,8 @@ _UNWATCHED_WARNING: Final = (
     "environment, and start no processes itself"
 )
 _NO_GROUP_WARNING: Final = (
-    "the script runs torch in child processes, and zrun has seen them form no process group, so only crashes are "
-    "watched while they run: steps and hangs are not"
+    "the script runs torch in child processes, and zrun has not seen them form a whole process group on this machine, "
+    "so only crashes are watched while they run: steps and hangs are not"
 )
 
 

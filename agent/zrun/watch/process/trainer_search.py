@@ -27,6 +27,11 @@ def search_trainers(ignored: Container[int]) -> list[Proc]:
     return list(_topmost(os.getpid(), trains, ignored))
 
 
+def count_group_members(pid: int) -> int:
+    """Return how many of a process and its descendants have a process group."""
+    return sum(map(_has_group, (pid, *procfs.descendants(pid))))
+
+
 def _topmost(parent: int, trains: Callable[[int], bool], ignored: Container[int]) -> Iterator[Proc]:
     """Yield the descendants of `parent` for which `trains` holds, but none below such a process."""
     for pid in procfs.children(parent):

@@ -84,6 +84,7 @@ class WorkerStart:
     """The script runs once per rank, and this worker's parent is not the first copy on its node."""
     run_id: str = ""
     """The script's TORCHELASTIC_RUN_ID."""
+    script_pid: int = 0
 
 
 class WorkerContext(RankContext):

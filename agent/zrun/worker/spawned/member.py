@@ -30,6 +30,7 @@ from zrun.formats.batches.records import RecordWriter
 from zrun.formats.logs.spools import inlet_path, spool_path
 from zrun.watch import monitoring
 from zrun.watch.errors import hook_frames, report
+from zrun.watch.process.outside_ranks import OutsideRanks
 from zrun.watch.rank.context import RankContext, armed_rank
 from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.metrics import recorder_of
@@ -156,6 +157,7 @@ class Membership:
 
         rank.batch_record = RecordWriter(folder, number)
         child.install(rank, start, _RANK_FEATURES)
+        rank.part(OutsideRanks).watch(start.script_pid)
         self._stop_watching = monitoring.start_in_worker(rank, folder)
         self._lock = follow_saves()
 

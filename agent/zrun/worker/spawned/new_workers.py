@@ -7,6 +7,7 @@ each call of mp.spawn begins a new one.
 A worker gets a WorkerStart, with which it can report to the agent and have its saves followed like the script's own.
 """
 
+import os
 import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
@@ -108,6 +109,7 @@ class NewWorkers:
             handover=tracker.handover.for_worker() if tracker is not None else None,
             trained_until=trained_until,
             run_id=env.get("TORCHELASTIC_RUN_ID"),
+            script_pid=os.getpid(),
         )
 
 

@@ -20,6 +20,8 @@ NOT_RESUMED: Final = "checkpoint-not-resumed"
 """A restart trains without the checkpoint that it should have continued from."""
 CHECKPOINT_DESTROYED: Final = "checkpoint-destroyed"
 """A fault has cut off a save that was overwriting the script's only checkpoint."""
+OUTSIDE_RANKS: Final = "outside-ranks"
+"""The script's process group has ranks that belong to no node of this job, so a restart would not include them."""
 LOOP_NOT_CAPTURED: Final = "loop-not-captured"
 """`checkpoint.capture_loop` is set, but zrun could not resume this loop exactly, and leaves that to the script."""
 SESSION_ADVICE: Final = "Or let zrun save the training with a Session, and try that with `zrun drill`."
@@ -28,15 +30,17 @@ LEARNING_RATE_DIFFERS: Final = "learning-rate-differs"
 BATCH_DIFFERS: Final = "batch-differs"
 TRAINING_FAULTS: Final = frozenset({"replicas-diverged", "data-differs-across-ranks"})
 """These say that the training itself is wrong, whether or not it ever resumes."""
-ONLY_REPORTED: Final = frozenset({"variable-not-saved", "counter-not-restored", "backward-loss-differs"})
-"""These are inferred from what a script has not given to its Session. They end no job, even a strict one."""
+_NOT_IN_SESSION: Final = frozenset({"variable-not-saved", "counter-not-restored", "backward-loss-differs"})
+"""These are inferred from what a script has not given to its Session."""
+ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS}
+"""These end no job, even a strict one."""
 _PARTS: Final = ("weights", "optimizer", "data")
 DIFFERING_PART: Final = {
     **dict.fromkeys(
         (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"), "optimizer"
     ),
     **dict.fromkeys(("inexact-resume", "loss-differs", "state-not-saved", "model-state-not-restored"), "state"),
-    **dict.fromkeys(ONLY_REPORTED, "state"),
+    **dict.fromkeys(_NOT_IN_SESSION, "state"),
     "generators-differ": "state",
     BATCH_DIFFERS: "data",
 }

@@ -80,6 +80,8 @@ class RankSettings:
     """The names of the variables whose values must not be stored."""
     is_shell_line: bool = False
     """The job is one line of a shell script, so its seed comes from its id even if the script imports zrun."""
+    has_outside_ranks: bool = False
+    """An earlier attempt's process group had ranks that belong to no node of this job."""
 
     def to_json(self) -> str:
         fields = asdict(self)

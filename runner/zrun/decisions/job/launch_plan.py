@@ -2,6 +2,7 @@
 
 from zrun.decisions.job.membership.nodes import is_unacknowledged
 from zrun.decisions.job.membership.placement import count_ranks
+from zrun.decisions.job.recovery.outside_ranks import has_outside_ranks
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan, Lease
@@ -40,6 +41,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         after_oom=job.spent.host_oom,
         save_at=job.spent.save_at,
         after_fix=current.number == job.attempt_after_fix,
+        has_outside_ranks=has_outside_ranks(job.attempts[:-1]),
     )
 
 

@@ -10,6 +10,7 @@ from zrun.core.diagnosis.risks import (
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
     ONLY_REPORTED,
+    OUTSIDE_RANKS,
     UNFINISHED_TRAINING,
     WEIGHTS_NOT_RESTORED,
 )
@@ -55,6 +56,8 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         attempt.ignored_checkpoint = True
     if event.risk.code == CHECKPOINT_DESTROYED and job.script_save and job.script_save.attempt < attempt.number:
         job.script_save = None
+    if event.risk.code == OUTSIDE_RANKS:
+        attempt.has_outside_ranks = True
     if event.risk.code == LOOP_NOT_CAPTURED:
         attempt.state_refused = True
     # Some risks say that a part of the restored state, such as the optimizer, differs from the save.

@@ -283,6 +283,8 @@ class AttemptRecord(_AssignmentCache):
     """The data files that its ranks appended to, by node."""
     delegated: bool = False
     """A rank has left its work to child processes or to another program."""
+    has_outside_ranks: bool = False
+    """Its process group had ranks that belong to no node of this job."""
     ignored_checkpoint: bool = False
     """It has trained without the checkpoint that it should have continued from."""
     protection: Protection | None = None

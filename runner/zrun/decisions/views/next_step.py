@@ -9,6 +9,7 @@ from typing import Final
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
+from zrun.decisions.job.recovery import outside_ranks
 from zrun.decisions.job.recovery.option_tries import leading_incident
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.state import Job
@@ -31,6 +32,9 @@ def next_step(job: Job) -> str | None:
     # zrun has only observed the job, and has nothing to resume from. So the user continues as without zrun.
     if job.spec.observe and not job.checkpoints and (not hint or "zrun resume" in hint):
         return OBSERVED
+    # zrun passes such a script no checkpoint, so its own commands would not continue the training.
+    if outside_ranks.has_outside_ranks(job.attempts):
+        return outside_ranks.HINT
 
     # If the hint only says how to fix the failure, add how to continue from the checkpoint.
     says_how_to_continue = any(words in (hint or "") for words in ("zrun resume", "--resume=", "--fresh"))

@@ -11,6 +11,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.states import FaultClass
 from zrun.decisions.job.membership.crash_loop import consecutive_crashes, crash_backoff_s
 from zrun.decisions.job.membership.node_faults import find_broken_nodes
+from zrun.decisions.job.recovery import outside_ranks
 from zrun.decisions.job.recovery.appends import reason_not_to_repeat
 from zrun.decisions.job.recovery.batch_strikes import steps_to_synchronize
 from zrun.decisions.job.recovery.budgets import decide_by_budget
@@ -59,7 +60,12 @@ def forbids_restarts(job: Job) -> bool:
         return False
     # A script that takes no steps and appends to data files would append the same data again.
     would_repeat = job.spec.restart.policy == "auto" and bool(reason_not_to_repeat(job))
-    return job.spec.observe or would_repeat or _is_max_restarts_zero(job)
+    return job.spec.observe or would_repeat or _is_max_restarts_zero(job) or _would_restart_alone(job, job.spec)
+
+
+def _would_restart_alone(job: Job, spec: JobSpec) -> bool:
+    """Return whether a restart would leave out some ranks of the process group, and the user has asked for none."""
+    return outside_ranks.has_outside_ranks(job.attempts) and not spec.restart.is_requested
 
 
 def _is_max_restarts_zero(job: Job) -> bool:
@@ -117,11 +123,13 @@ def _decide_by_settings(
     if rule is not None and rule.do == "fail":
         return Decision(restart=False, reason=f"restart.rules say fail for {rule.what}")
 
-    # If all nodes are shutting down, the next two rules must not fail the job. A restart that finds no node ends it as
-    # PREEMPTED instead (job/start.py).
+    # If all nodes are shutting down, the next three rules must not fail the job. A restart that finds no node ends it
+    # as PREEMPTED instead (job/start.py).
     all_nodes_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
     if _is_max_restarts_zero(job) and not all_nodes_leave:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
+    if rule is None and not all_nodes_leave and _would_restart_alone(job, spec):
+        return Decision(restart=False, reason=outside_ranks.REASON, hint=outside_ranks.HINT)
     # A script that takes no steps and appends to data files would append the same data again. So it is restarted only
     # if the user asks for that, with another policy than `auto` or with a rule.
     is_left_to_zrun = spec.restart.policy == "auto" and rule is None
@@ -175,7 +183,9 @@ def _decide_by_cause(
 
     agent_or_shim_crashes = consecutive_crashes(job, incident)
     # A failure that keeps coming back may be due to a bug or to bad data.
-    if rule is None and (blame_decision := decide_by_blame(job, attempt, incident, verdict, agent_or_shim_crashes)):
+    # The jobs of the other ranks see other errors, and must not restart without this one.
+    may_blame = rule is None and not outside_ranks.has_outside_ranks(job.attempts)
+    if may_blame and (blame_decision := decide_by_blame(job, attempt, incident, verdict, agent_or_shim_crashes)):
         return blame_decision
 
     # The ordinary restart.
