@@ -79,6 +79,16 @@ def test_the_training_continues_exactly(resume, kind, dtype):
     assert torch.equal(second.train(9).weights(), first.train(9).weights())
 
 
+@pytest.mark.parametrize("kind", [kinds.WithoutState, kinds.Relinks])
+def test_a_scheduler_still_reaches_the_inner_optimizer(resume, kind):
+    first, second = Training(kind).train(7), Training(kind)
+    assert resume(first, second) == []
+    for training in (first, second):
+        training.optimizer.param_groups[0]["lr"] = 0.001
+    assert second.optimizer.inner.param_groups[0]["lr"] == 0.001
+    assert torch.equal(second.train(9).weights(), first.train(9).weights())
+
+
 def test_copies_that_begin_as_zeros_are_recognized_later(resume):
     first, second = Training(kinds.Masters, is_zero=True).train(7), Training(kinds.Masters, is_zero=True)
     assert resume(first, second) == []
@@ -124,15 +134,15 @@ def test_copies_that_the_first_update_creates_are_named(resume):
 
 
 @pytest.mark.parametrize(
-    ("dtype", "attempt", "is_filled"),
-    [(torch.bfloat16, 2, True), (torch.bfloat16, 1, False), (torch.float32, 2, False)],
+    ("dtype", "attempt", "words"),
+    [(torch.bfloat16, 2, ["has filled"]), (torch.bfloat16, 1, []), (torch.float32, 2, ["kept the initial weights"])],
     ids=["masters", "before a fault", "maybe the initial weights"],
 )
-def test_masters_follow_the_load_of_a_restarted_framework(dtype, attempt, is_filled):
+def test_masters_follow_the_load_of_a_restarted_framework(dtype, attempt, words):
     first, second = Training(kinds.Masters, dtype=dtype).train(7), Training(kinds.Masters, dtype=dtype)
-    expected = (first if is_filled else second).weights()
+    expected = (first if "has filled" in words else second).weights()
     warnings = []
     with following_load(SimpleNamespace(attempt=attempt, warn=warnings.append), second.model, [second.optimizer]):
         second.model.load_state_dict(first.model.state_dict())
     assert torch.equal(nn.utils.parameters_to_vector(second.optimizer.masters), expected)
-    assert len(warnings) == is_filled
+    assert all(word in warning for word, warning in zip(words, warnings, strict=True))

@@ -180,6 +180,12 @@ class WithoutState(Optimizer):
         self.inner.load_state_dict(state)
 
 
+class Relinks(WithoutState):
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.param_groups = list(self.inner.param_groups)
+
+
 class SharesState(WithoutState):
     def __init__(self, parameters, lr=0.05):
         super().__init__(parameters, lr)

@@ -22,6 +22,7 @@ from zrun.state.audit.exemptions import declared_transient
 from zrun.state.audit.foreign_modules import ForeignModules
 from zrun.state.audit.scan_rules import is_transparent, restored_names, state_attributes
 from zrun.state.audit.usage import REFLECTION
+from zrun.state.components.inner_optimizers import names_of_group_lists
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.object_access import members_of
 from zrun.state.data.sampler_state import has_state_dict, is_plain_data
@@ -161,7 +162,8 @@ class Scan(Walker):
         """Add the optimizers and other stateful objects, and then the loader's parts that are not among them."""
         for component, owner in others.items():
             ownership = Ownership(component, in_loader=any(owner is source for source in loader_parts.values()))
-            self._roots[label_of(component)] = _Root(owner, ownership, restored_names(owner))
+            restored = restored_names(owner) | names_of_group_lists(owner)
+            self._roots[label_of(component)] = _Root(owner, ownership, restored)
         for name, owner in loader_parts.items():
             if id(owner) not in self._saved_ids:
                 # Of these parts, only the sampler counts as restored by its own load methods.

@@ -34,6 +34,7 @@ from zrun.state.components.custom_state import has_custom_state, overrides_state
 from zrun.state.components.ddp import DdpState
 from zrun.state.components.engine_state import EngineState
 from zrun.state.components.initial_layout import InitialLayout, OwnModuleDtypes, RequiresGradFlags
+from zrun.state.components.inner_optimizers import load_component
 from zrun.state.components.model_tensors import custom_modules, load_tensors, model_shards, save_custom, tensors_of
 from zrun.state.components.module_extras import ModuleExtras
 from zrun.state.components.optimizer import get_class_name, get_groups
@@ -349,7 +350,7 @@ class TrainState:
             return
         if name in self._own_dtypes:
             self._own_dtypes[name].load(index_module(stateful), source.values.get(f"dtypes/{name}", {}))
-        stateful.load_state_dict(decode(source.values[name], _make_tensor_reader(name, stateful, source)))
+        load_component(stateful, decode(source.values[name], _make_tensor_reader(name, stateful, source)))
 
     def _read_deferred(self, source: CheckpointReader, skip: frozenset[str]) -> None:
         """Read the state of engines, modules and the sampler into `_deferred`, without applying it yet."""

@@ -191,27 +191,35 @@ class WeightCopies:
 
     # A load by a framework
 
-    def sample_masters(self, weights: Weights) -> dict[str, list[float]]:
-        """Sample the copies with another dtype or device than their weight, by path.
+    def sample_copies(self, weights: Weights) -> dict[str, list[float]]:
+        """Return some values of each copy, by path."""
+        copies = list(filter(self._is_copy, CopySearch(self._optimizer, weights.tensors).candidates))
+        rows = sample([copy.local for copy in copies]).tolist()
+        return {copy.path: row for copy, row in zip(copies, rows, strict=True)}
 
-        An optimizer keeps those in order to update them. Any other may be a reference to the initial weights.
-        """
-        masters = []
-        for candidate in filter(self._is_copy, CopySearch(self._optimizer, weights.tensors).candidates):
-            weight = self._weight_of(candidate)
-            if (candidate.local.dtype, candidate.local.device) != (weight.dtype, weight.device):
-                masters.append(candidate)
-        rows = sample([master.local for master in masters]).tolist()
-        return {master.path: row for master, row in zip(masters, rows, strict=True)}
-
-    def fill_stale(self, weights: Weights, samples_before: Mapping[str, list[float]]) -> None:
-        """Fill the masters that a load has left as they were, if it has changed their weights."""
-        unchanged = {path for path, row in self.sample_masters(weights).items() if row == samples_before.get(path)}
+    def fill_stale(self, weights: Weights, samples_before: Mapping[str, list[float]]) -> list[str]:
+        """Fill the copies that a load has left as they were, if it has changed their weights. Return the warnings."""
+        unchanged = {path for path, row in self.sample_copies(weights).items() if row == samples_before.get(path)}
         search = CopySearch(self._optimizer, weights.tensors)
-        masters = [candidate for candidate in search.candidates if candidate.path in unchanged]
-        if len(search.match(masters)) < len(masters):
-            for master in masters:
-                self._fill(master)
+        copies = [candidate for candidate in search.candidates if candidate.path in unchanged]
+        if len(search.match(copies)) == len(copies):
+            return []
+
+        unfilled = []
+        for copy in copies:
+            weight = self._weight_of(copy)
+            # An optimizer casts or moves a copy in order to update it. Any other may keep the initial weights.
+            if (copy.local.dtype, copy.local.device) != (weight.dtype, weight.device):
+                self._fill(copy)
+            else:
+                unfilled.append(copy.attribute)
+        warnings = self.describe_load("optimizer")
+        if unfilled:
+            warnings.append(
+                f"{_name_all('optimizer', unfilled)} kept the initial weights when the model's were loaded; if the "
+                "optimizer writes them to the model, it undoes the training, so have its load_state_dict() renew them"
+            )
+        return warnings
 
 
 @contextmanager
@@ -223,12 +231,11 @@ def following_load(rank: RankContext, model: torch.nn.Module, optimizers: Sequen
         for optimizer in optimizers if rank.attempt > 1 else ():
             weights = Weights(dict(model.named_parameters()), {})
             copies = WeightCopies(optimizer, weights)
-            followed.append((copies, weights, copies.sample_masters(weights)))
+            followed.append((copies, weights, copies.sample_copies(weights)))
     yield
     with guard:
         for copies, weights, samples in followed:
-            copies.fill_stale(weights, samples)
-            for warning in copies.describe_load("optimizer"):
+            for warning in copies.fill_stale(weights, samples):
                 rank.warn(warning)
 
 

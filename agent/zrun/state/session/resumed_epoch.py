@@ -16,6 +16,7 @@ import torch
 
 from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
+from zrun.state.components.inner_optimizers import load_component
 from zrun.state.components.train_state import TrainState
 from zrun.state.session.call_sites import CallSite, only_iterates_batches, only_tests
 from zrun.state.session.run_state import RunState
@@ -54,7 +55,7 @@ class RepeatedPrologue:
             )
 
         for owner, state_dict in self._state_dict_copies:
-            owner.load_state_dict(state_dict)
+            load_component(owner, state_dict)
         for group, saved in zip(self._train_state.param_groups(), self._group_copies, strict=False):
             for key in saved.keys() - {"params"}:
                 if isinstance(group.get(key), torch.Tensor):
