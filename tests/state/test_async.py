@@ -32,12 +32,14 @@ class Gate:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.open = threading.Event()
+        self.reached = threading.Event()
         self.failure: OSError | None = None
         real = os.fsync
 
         def fsync(handle: int) -> None:
             if threading.current_thread() is threading.main_thread():
                 return real(handle)
+            self.reached.set()
             assert self.open.wait(60)
             if self.failure is not None:
                 raise self.failure
@@ -134,6 +136,25 @@ def test_a_failed_save_is_reported_at_once_leaves_nothing_and_the_next_one_is_ma
     job.request(2)
     job.made.wait_for_result()
     assert [found.step for found in scan(job.folder)] == [2]
+
+
+def test_a_save_without_a_copy_is_dropped_if_a_signal_lets_the_script_continue(
+    job: Job, gate: Gate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt_during_the_write() -> None:
+        assert gate.reached.wait(60)
+        raise KeyboardInterrupt
+
+    gate.open.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr("zrun.state.checkpointer.staging_limit", lambda: 0)
+        patch.setattr(job.made, "wait", interrupt_during_the_write)
+        with pytest.raises(KeyboardInterrupt):
+            job.request(1)
+    gate.open.set()
+    with pytest.raises(CheckpointError, match="the script continued before its state was written"):
+        job.made.wait_for_result()
+    assert scan(job.folder) == []
 
 
 def test_an_attempt_overtaken_while_it_writes_is_refused_at_the_commit(job: Job, gate: Gate) -> None:

@@ -117,6 +117,17 @@ def test_an_order_after_a_long_silence_is_not_obeyed_until_a_report_is_acknowled
     assert not story.reach.too_late(LEASE_S)
 
 
+def test_an_order_that_has_waited_through_an_agent_stall_of_a_lease_is_not_obeyed() -> None:
+    story = Story()
+    story.goes(10, heard=True)
+    story.now += LEASE_S
+    story.reach.tick(story.now)
+    story.reach.record_ack(story.serial)  # the order answers a report from before the stall
+    assert story.reach.too_late(LEASE_S)
+    story.goes(1, heard=True)
+    assert not story.reach.too_late(LEASE_S)
+
+
 def test_only_an_order_to_run_under_a_lease_can_be_too_late() -> None:
     def order(lease: Lease) -> Order:
         plan = LaunchPlan(1, 0, 1, 1, "m", 0, [Peer("a")], lease=lease)

@@ -98,6 +98,14 @@ def test_a_short_eval_does_not_make_a_short_limit() -> None:
     assert limits.of(Phase.EVAL).seconds == 60.0
 
 
+@pytest.mark.parametrize(("phase", "own"), [(Phase.EVAL, ""), (Phase.SAVE, ""), (Phase.OWN, "export")])
+def test_a_phases_limit_follows_its_longest_duration_and_not_its_latest(phase: Phase, own: str) -> None:
+    limits = Limits(Watchdog(save_s=None))
+    for seconds in (20.0, 400.0, 1.0):
+        limits.record_phase(phase, seconds, own)
+    assert limits.of(phase, own=own).seconds == 2000.0
+
+
 def test_recurring_pauses_widen_the_step_limit() -> None:
     limits = taught(0.05)
     limits.record_pause(12.0)

@@ -112,6 +112,16 @@ def test_lost_nodes_are_unlimited_and_count_towards_nothing() -> None:
     assert (job.state, job.attempt) == (JobState.STARTING, 19)
 
 
+def test_lost_nodes_leave_all_of_max_restarts_for_a_later_crash() -> None:
+    play = restarting(max_restarts=1)
+    play.given(heard("a", boot="a2"), heard("a", "running", 2, boot="a2"), started(2))
+    play.given(ended("a", 2, killed(1)), *(heard("a", doing, 2, boot="a2") for doing in ("failed", "idle")))
+    job = play.done()
+    assert [incident.fault for incident in job.incidents] == [FaultClass.NODE, FaultClass.CRASH]
+    assert job.stage is Stage.RETRYING
+    assert job.incidents[-1].decision.startswith("crash restart 1 of 1")
+
+
 def test_verified_progress_fills_the_budgets_up_again() -> None:
     play = restarting(budgets=Budgets(crash=1), max_without_progress=9)
     fails(play, 1, killed(1), step=60)

@@ -121,6 +121,15 @@ def test_progress_ends_an_outage_so_that_the_next_gets_the_whole_wait():
     assert (play.done().state, play.job.restarts) == (JobState.RUNNING, 0)
 
 
+def test_a_resume_after_an_outage_gets_the_whole_wait_again():
+    play = running()
+    suffer(play, EIO, for_s=7200)
+    assert play.job.state is JobState.FAILED
+    resumed_at = play.given(After(3600), asks("resume")).now
+    suffer(play, EIO, for_s=7200)
+    assert 1800 < play.done().ended_at - resumed_at < 1900
+
+
 def test_another_fault_during_an_outage_is_charged_and_does_not_prolong_the_wait():
     play = running()
     suffer(play, EIO, for_s=1000)

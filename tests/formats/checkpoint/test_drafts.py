@@ -53,6 +53,14 @@ def test_half_a_file_prevents_the_commit(folder, pattern):
     assert commit(folder) == []
 
 
+def test_a_part_that_was_written_for_another_layout_prevents_the_commit(folder):
+    (receipt,) = folder.glob("rank-1.*.json")
+    (layout,) = drafts.Draft(folder).layouts()
+    receipt.write_text(receipt.read_text().replace(layout.id, "0" * len(layout.id)))
+    assert drafts.Draft(folder).missing_ranks(layout) == [1]
+    assert commit(folder) == []
+
+
 @pytest.mark.parametrize("is_finished", [True, False])
 def test_pruning_keeps_a_finished_draft_and_its_frozen_weights(folder, is_finished):
     store = folder.parent / ".zrun" / "frozen"

@@ -379,6 +379,18 @@ def test_a_partly_loaded_snapshot_is_never_trained_from(train, tmp_path):
         train()
 
 
+def test_snapshots_that_fail_never_overwrite_the_last_complete_one(train, monkeypatch):
+    def in_step(step):
+        if step == 5:
+            patch.setattr(Slot, "seal", failing_seal)
+
+    failing_seal = Mock(side_effect=OSError(errno.ENOMEM, "Cannot allocate memory"))
+    with monkeypatch.context() as patch:
+        train((13, "before"), total=16, in_step=in_step)
+    assert failing_seal.call_count == 2
+    assert train(total=16) == (4, 16)
+
+
 def test_a_snapshot_waits_for_accumulated_gradients_to_be_applied(train):
     train((9, "after"), accumulate=3)
     assert train(accumulate=3) == (6, 12)
