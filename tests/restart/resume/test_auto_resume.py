@@ -1,7 +1,6 @@
 """Which checkpoint a restarted `train()` or `fit()` call gets."""
 
 import os
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,10 +12,11 @@ from tests.worker.hooked import install
 from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
-from zrun.restart.resume import call_matching, run_check, settings, source
+from zrun.restart.resume import call_matching, settings, source
 from zrun.restart.resume.call_matching import Call
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import choose_source
+from zrun.restart.verify import results
 
 __all__ = ["attempt", "install", "restart"]
 
@@ -136,11 +136,7 @@ def continue_unasked(monkeypatch, tmp_path):
 def test_other_settings_end_a_run_that_continues_unasked(restart, monkeypatch, tmp_path, capsys, edit):
     """The rank reports it and waits to be killed. The exception is the last resort."""
     reported = []
-    monkeypatch.setattr(
-        run_check,
-        "time",
-        SimpleNamespace(monotonic=float, time=time.time, sleep=lambda _: reported.extend(capsys.readouterr())),
-    )
+    monkeypatch.setattr(results, "time", SimpleNamespace(sleep=lambda _: reported.extend(capsys.readouterr())))
     train(saves=["5"], **(before := {"lr": 0.1, "adam": {"betas": (0.9, 0.9)}}))
     restart(2)
     mark = continue_unasked(monkeypatch, tmp_path)

@@ -56,6 +56,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         limited_fields=limited_entries(spec),
         secrets=list(spec.secrets),
         has_outside_ranks=plan.has_outside_ranks,
+        late_error=list(plan.late_error or ()),
     )
 
 

@@ -12,18 +12,17 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import NoReturn
 
 from zrun.core import env
-from zrun.core.diagnosis.risks import ANOTHER_TRAINING, UNFINISHED_TRAINING, ResumeRiskError
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, UNFINISHED_TRAINING
 from zrun.core.host.private_files import write_text
 from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
 from zrun.restart.resume import call_matching, settings, unfinished_runs
 from zrun.restart.resume.call_matching import Call, TrainingRecord
+from zrun.restart.verify.results import end_job
 from zrun.watch.rank.context import RankContext
-
-_KILLED_WITHIN_S: Final = 60.0
 
 
 class RunCheck:
@@ -66,7 +65,7 @@ class RunCheck:
         write_text(marker_file, edits)
         problem = f"this is another training than the one that was interrupted: {edits}"
         hint = "The same command now starts a new run. To continue the old one, add --resume."
-        self._end_job(ANOTHER_TRAINING, problem, hint)
+        end_job(self._rank, ANOTHER_TRAINING, problem, hint)
 
     def give_way_to_unfinished_run(self, call: Call, optimizer_settings: Mapping[str, str]) -> None:
         """Fail this new run if another run of its job file has left this training unfinished, so that one resumes."""
@@ -75,16 +74,7 @@ class RunCheck:
             other_runs.write_match(folder, job)
             what = f"this is the training that {job} has not finished, with the same output folder"
             hint = f"Launch again with --resume={job} to continue it, or with --fresh to start over."
-            self._end_job(UNFINISHED_TRAINING, what, hint)
-
-    def _end_job(self, risk: str, what: str, hint: str) -> NoReturn:
-        """Report a risk for which the coordinator ends the job, and wait to be killed.
-
-        An exception would run the script's handlers, which might save the untrained model.
-        """
-        self._rank.report_risk(risk, what, hint)
-        time.sleep(_KILLED_WITHIN_S)
-        raise ResumeRiskError(what, hint)  # no coordinator has answered
+            end_job(self._rank, UNFINISHED_TRAINING, what, hint)
 
 
 @functools.cache

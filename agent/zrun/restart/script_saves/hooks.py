@@ -10,6 +10,7 @@ reported.
 """
 
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import held_files, own_errors, refused_classes
+from zrun.restart.script_saves import held_files, own_errors, refused_classes, repeated_training
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
@@ -69,6 +70,9 @@ def _install(patches: Patches, rank: RankContext) -> None:
     tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
     _installed[:] = [tracker]
     tracker.listeners.append(_remember_write)
+    if rank.settings.late_error:
+        backup_dir = tracker.handover.backup_dir
+        ledger.listeners.append(partial(repeated_training.end_if_repeated, rank, tracker.entries, backup_dir))
 
     if rank.rank == 0:
         # It registers itself as a listener, and tells the agent of each complete save.

@@ -1,6 +1,8 @@
 """What a check or the audit can find, and the remedies. docs/reference/resume-checks.md lists the risks for users."""
 
+import time
 from collections.abc import Iterable
+from contextlib import suppress
 from enum import Enum
 from typing import Final, NamedTuple, NoReturn
 
@@ -41,6 +43,7 @@ _OF_OWN_RESUME: Final = (
     Risk.WEIGHTS_DIFFER,
 )
 """What a script can get wrong when it loads its own checkpoint. A resume from zrun's state restores all of these."""
+_KILLED_WITHIN_S: Final = 60.0
 _LOSS_HINT: Final = "something that affects the loss was not restored: pass it to Session or keep it in run.state"
 _HINTS: Final = {
     Risk.STATE_NOT_SAVED: (
@@ -124,6 +127,17 @@ def fail_resume(rank: RankContext, what: str, hint: str) -> NoReturn:
     hint += " To leave resuming to the script, set checkpoint.resume to never."
     rank.report_risk(WEIGHTS_NOT_RESTORED, what, hint)
     raise ResumeRiskError(what, hint)
+
+
+def end_job(rank: RankContext, risk: str, what: str, hint: str) -> NoReturn:
+    """Report a risk for which the coordinator ends the job, and wait to be killed.
+
+    An exception would run the script's handlers, which might save the untrained model.
+    """
+    with suppress(ResumeRiskError):  # under `checkpoint.strict`
+        rank.report_risk(risk, what, hint)
+    time.sleep(_KILLED_WITHIN_S)
+    raise ResumeRiskError(what, hint)  # no coordinator has answered
 
 
 def hint_for(risk: Risk) -> str:

@@ -30,6 +30,10 @@ class StepData:
         """Set by a Session. It tells this rank's share of a batch from the others'."""
         self.is_reading = False
         """A read is under way or has failed, so an error is not about the micro-batches so far."""
+        self.step = 0
+        """The step of the latest training batch."""
+        self.batch_count = 0
+        """How many training batches the script has received."""
         self._rank = rank
         self._micro_batches: list[tuple[str, int | None]] = []
         """The micro-batches, such as ("[4, 9]", None) for two samples, or ("", 17) for a stream's 17th batch."""
@@ -37,7 +41,6 @@ class StepData:
         """The samples of the epoch's latest micro-batches, for `_usual_size`."""
         self._epoch_starts: deque[int] = deque(maxlen=2)
         self._is_whole_epoch = False
-        self._step = 0
 
     def begin_epoch(self, step: int, *, is_whole: bool = False) -> None:
         """Note that `step` has the first batch of a pass. `is_whole` says that no resume has cut the pass short."""
@@ -49,7 +52,7 @@ class StepData:
 
     def resume_at(self, step: int) -> None:
         """Correct the current step, whose batches were read before zrun knew that the script has resumed."""
-        self._step = step
+        self.step = step
         if self._epoch_starts:
             self._epoch_starts.clear()
             self.begin_epoch(step)
@@ -57,7 +60,8 @@ class StepData:
     def add(self, step: int, samples: str, stream_number: int | None) -> None:
         """Add a micro-batch, by its indices as a list in JSON, or else by its number in a stream."""
         self.is_reading = False
-        self._step = step
+        self.step = step
+        self.batch_count += 1
         self._micro_batches.append((samples, stream_number))
         self._recent.append(samples)
 
@@ -82,7 +86,7 @@ class StepData:
         heartbeat = self._rank.heartbeat
         if not self._micro_batches or heartbeat is None:
             return None
-        if heartbeat.completed_step() >= self._step:
+        if heartbeat.completed_step() >= self.step:
             return None  # the batch's step is over, as during an evaluation
         if self.is_reading:
             return None  # an error now concerns the next batch
@@ -101,7 +105,7 @@ class StepData:
         if not self._epoch_starts:
             return None
 
-        place = self._step - self._epoch_starts[-1] + 1
+        place = self.step - self._epoch_starts[-1] + 1
         return {"place": place if self._is_whole_epoch else None, "since": self._epoch_starts[0]}
 
     def announce_synchronized(self, step: int, step_data: str | None = None) -> None:

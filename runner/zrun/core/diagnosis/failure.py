@@ -164,6 +164,8 @@ class Failure:
     """The last step before the exception, if no later one is known to have begun. Messages prefer it to `step`."""
     in_first_step: bool = False
     """A plain loop has raised on the job's first batch. It has no `step`, because it shows none before its update."""
+    idle_after_step: int | None = None
+    """The last step, if the rank is known to have read no training batch since that step, or since its save there."""
 
     def __post_init__(self) -> None:
         if not self.code:

@@ -198,6 +198,7 @@ class RankEventFields(TypedDict, total=False):
     reached: int | None
     after_step: int
     in_first_step: bool
+    idle_after_step: int | None
     collective: str | None
     device_step: int | None
     boundary: int | None

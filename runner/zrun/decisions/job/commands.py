@@ -12,6 +12,7 @@ from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.membership.silence import fence_stale_nodes
 from zrun.decisions.job.orders import KILL_S
 from zrun.decisions.job.recovery.faults import handle_node_lost
+from zrun.decisions.job.recovery.requests import note_request
 from zrun.decisions.job.recovery.save_wait import next_save_wait_s
 from zrun.decisions.job.relaunch import handle_relaunch
 from zrun.decisions.job.resume import resume
@@ -31,6 +32,9 @@ def handle_command(context: EventContext, command: Command) -> None:
     who = f" by {command.who}" if command.who else ""
     spec = context.spec
     signal = str(command.options.get("signal") or "TERM")
+
+    if command.what in ("restart", "resume", "relaunched"):
+        note_request(context.job)
 
     match command.what:
         case "stop":

@@ -32,6 +32,7 @@ from zrun.decisions.job.recovery.bad_data import (
 )
 from zrun.decisions.job.recovery.budgets import charge_restart_budgets
 from zrun.decisions.job.recovery.decision import Decision
+from zrun.decisions.job.recovery.late_errors import find_unrepeated_incident
 from zrun.decisions.job.recovery.option_tries import leading_incident
 from zrun.decisions.job.recovery.restart_policy import decide
 from zrun.decisions.job.recovery.retry_save import step_to_save
@@ -42,6 +43,7 @@ from zrun.decisions.job.running import succeed
 from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Outcome
 from zrun.decisions.transitions import Stage
+from zrun.wire.risks import ResumeRisk
 
 STOP = "stop"
 """The timer after which ranks that were asked to stop are killed."""
@@ -95,10 +97,7 @@ def advance_stopping(context: EventContext) -> None:
     # zrun itself has requested this stop, because a rank reported that a resume was or would be wrong.
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own_incident)
-        why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
-        end_job_after_persisting(
-            context, Conclusion(Stage.FAILED, f"resume risk [{risk.code}]: {risk.what}; not retried: {why}")
-        )
+        end_job_after_persisting(context, Conclusion(Stage.FAILED, _explain_fatal_risk(context, risk)))
         return
 
     # The script has reached its end while SIGTERM was held back for its next save.
@@ -124,6 +123,14 @@ def advance_stopping(context: EventContext) -> None:
         return
     job.timed_out = request.timed_out
     end_job_after_persisting(context, conclusion, at_once=request.by_force)
+
+
+def _explain_fatal_risk(context: EventContext, risk: ResumeRisk) -> str:
+    # The user needs to see the script's error, and not the restart that has only shown what it would do.
+    if (incident := find_unrepeated_incident(context.job)) is not None:
+        return f"{incident.headline}: not retried: {risk.what}"
+    why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
+    return f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"
 
 
 def _incident_of(job: Job, attempt: AttemptRecord) -> Incident | None:

@@ -11,6 +11,7 @@ from zrun.core.diagnosis.risks import (
     NOT_RESUMED,
     ONLY_REPORTED,
     OUTSIDE_RANKS,
+    TRAINING_REPEATED,
     UNFINISHED_TRAINING,
     WEIGHTS_NOT_RESTORED,
 )
@@ -24,6 +25,7 @@ _FATAL = {
     WEIGHTS_NOT_RESTORED: "the resume did not restore the weights",
     ANOTHER_TRAINING: "the settings have changed",
     UNFINISHED_TRAINING: "its training has an unfinished run",
+    TRAINING_REPEATED: "the restart would repeat the training",
 }
 
 
@@ -44,8 +46,8 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     """
     job = context.job
     attempt = context.job.latest_attempt
-    # These two end the job before it has resumed anything, so they are not listed among the risks of its resumes.
-    ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING)
+    # These end the job before it has resumed anything, so they are not listed among the risks of its resumes.
+    ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING, TRAINING_REPEATED)
     if not ends_before_resume and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)
 

@@ -19,6 +19,8 @@ from zrun.decisions.job.membership.nodes import describe_active_nodes, describe_
 from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
 from zrun.decisions.job.membership.silence import RECONNECT
 from zrun.decisions.job.membership.size import describe_requirement, narrow_range
+from zrun.decisions.job.recovery.late_errors import find_late_error
+from zrun.decisions.job.recovery.requests import find_requested_attempt
 from zrun.decisions.job.recovery.saved_work import describe_final_save, describe_saves
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
@@ -135,6 +137,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
     number = (job.attempt or job.launched_after) + 1
 
     cause = "" if number == 1 else _describe_cause(job)
+    requested_attempt = find_requested_attempt(job, number)
     record = AttemptRecord(
         number=number,
         assignments=_assign_nodes(context, nodes),
@@ -150,6 +153,8 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         committed=max((checkpoint.step for checkpoint in job.checkpoints if checkpoint.tier == "disk"), default=None),
         saves_before=job.save,
         warm=_use_standbys(context, len(nodes)),
+        requested_attempt=requested_attempt,
+        late_error=None if requested_attempt == number else find_late_error(job),
     )
 
     job.attempts.append(record)

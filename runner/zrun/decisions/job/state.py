@@ -182,6 +182,15 @@ class Member:
     order_boot: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class LateError:
+    """An error of the script's own that has followed `step` of `attempt`; see recovery/late_errors.py."""
+
+    incident: int
+    attempt: int
+    step: int
+
+
 @dataclass(slots=True)
 class AttemptRecord(_AssignmentCache):
     """One launch of all of the job's workers."""
@@ -249,6 +258,10 @@ class AttemptRecord(_AssignmentCache):
     """The step of the latest disk checkpoint when the attempt was created."""
     warm: bool = False
     """The nodes start their ranks from standbys. Set only for multi-node attempts."""
+    requested_attempt: int = 0
+    """The latest attempt up to this one that was no automatic restart; see recovery/requests.py."""
+    late_error: LateError | None = None
+    """The error after which this attempt must not train from the beginning again."""
 
     # What is known about its nodes.
     master_port: int = 0
@@ -297,6 +310,8 @@ class AttemptRecord(_AssignmentCache):
     """The limits of the containers whose loss would count as an OOM kill; see recovery/container_oom.py."""
     superseded: bool = False
     """It was already ending when a new launch took over, so it cannot end the job; see relaunch.py."""
+    is_next_requested: bool = False
+    """The next attempt follows a new launch, a resume or `zrun restart`."""
     has_newer_save: bool = False
     """The script has finished a checkpoint of a higher step than any before."""
 

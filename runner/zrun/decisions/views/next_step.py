@@ -10,6 +10,7 @@ from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command,
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
 from zrun.decisions.job.recovery import outside_ranks
+from zrun.decisions.job.recovery.late_errors import find_unrepeated_incident
 from zrun.decisions.job.recovery.option_tries import leading_incident
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.state import Job
@@ -103,9 +104,10 @@ def _has_failed_on_destroyed_file(job: Job) -> bool:
 
 
 def fatal_incident(job: Job) -> int | None:
-    """Return the number of the incident that has failed the job. A job that a resume risk has failed has none."""
+    """Return the number of the incident that has failed the job. Most resume risks that fail a job have none."""
     if job.state is not JobState.FAILED or not job.incidents:
         return None
     if job.latest_attempt and job.latest_attempt.fatal_risk:
-        return None
+        incident = find_unrepeated_incident(job)
+        return None if incident is None else incident.number
     return leading_incident(job, job.incidents[-1]).number

@@ -75,6 +75,7 @@ def build_failure(
         completed_step=(heartbeat.completed_step or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
         after_step=report.get("after_step"),
         in_first_step=bool(report.get("in_first_step")),
+        idle_after_step=report.get("idle_after_step"),
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
         step_data=report.get("step_data"),

@@ -17,7 +17,7 @@ from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.formats.script_saves.history import Files, SaveId
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import staging
+from zrun.restart.script_saves import repeated_training, staging
 from zrun.restart.script_saves.recording.async_saves import AsyncSave, AsyncSaves
 from zrun.restart.script_saves.recording.open_save import OpenSave
 from zrun.restart.script_saves.resumption.shell import Resumption
@@ -109,6 +109,7 @@ class SaveRecorder:
             # The training thread is writing its current state, so an ordinary save is in progress in this folder.
             self._state_folder = path.parent
             self._record_weights(save)
+            repeated_training.note_save(self._rank, self._ledger, save.step, path)
         if self._state_folder is not None:
             self.open_save.file_opened()
 
@@ -167,6 +168,7 @@ class SaveRecorder:
         save = self._async_saves.begin(SaveId(self._rank.attempt, self._training.step), folder)
         self.record_folder(folder)
         self._record_weights(save.id)
+        repeated_training.note_save(self._rank, self._ledger, save.id.step, folder)
         return save
 
     def end_async_save(self, save: AsyncSave, *, succeeded: bool) -> None:

@@ -1,0 +1,74 @@
+"""Keeps a restart from repeating a whole training because of an error that has followed it.
+
+A *late error* is the script's own, and comes before it has gone on to another training batch, as from a bug in its
+last lines. Only a restart shows whether the script loads its save. So the job restarts, and its ranks are told of the
+error. If the script had saved weights after that step, and then loads nothing, they report the risk that ends the job.
+"""
+
+from typing import Final
+
+from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.diagnosis.outage import Outage
+from zrun.core.diagnosis.risks import TRAINING_REPEATED
+from zrun.core.states import FaultClass
+from zrun.decisions.job.recovery.error_patterns import Occurrence, is_script_exception
+from zrun.decisions.job.recovery.restart_rules import first_match
+from zrun.decisions.job.state import AttemptRecord, Incident, Job, LateError
+from zrun.decisions.root_cause.signature import failure_signature
+from zrun.spec.job import JobSpec
+
+_TORCH_DISTRIBUTED: Final = "torch.distributed."
+
+
+def find_late_error(job: Job) -> LateError | None:
+    """Return the late error for which the next attempt, an automatic restart, must not start over."""
+    attempt = job.latest_attempt
+    if attempt is None or job.spec is None or job.spec.restart.is_requested:
+        return None
+    # It may take several attempts to get the script through its set-up, or to try the values for its resume option.
+    if attempt.late_error is not None and _is_undecided(attempt, attempt.late_error):
+        return attempt.late_error
+    return _find_in_attempt(job, job.spec, attempt)
+
+
+def _is_undecided(attempt: AttemptRecord, error: LateError) -> bool:
+    """Whether the restart has ended before it was known to resume or to start over."""
+    has_loaded = attempt.resumed_step or (attempt.protection is not None and attempt.protection.has_loaded)
+    # An error after a step without a save tells the ranks nothing, so they decide nothing either.
+    has_gone_on = attempt.has_newer_save or attempt.highest_completed_step > error.step
+    return not (has_loaded or attempt.ignored_checkpoint or has_gone_on)
+
+
+def _find_in_attempt(job: Job, spec: JobSpec, attempt: AttemptRecord) -> LateError | None:
+    incident = job.incidents[attempt.incident - 1] if attempt.incident else None
+    if incident is None or incident.verdict is None or incident.verdict.failure is None:
+        return None
+    # zrun restores its own state into the interrupted training, even if the script first repeats an earlier one.
+    if attempt.protection is not None and attempt.protection.saver == "zrun":
+        return None
+    cause = incident.verdict.failure
+    if first_match(spec.restart.rules, incident.verdict) or not _is_own(Occurrence(attempt, incident, cause)):
+        return None
+
+    # A rank that does not save may be unable to tell, and be the first to raise. Any with the same error will do.
+    alike = (failure for failure in incident.failures if failure_signature(failure) == failure_signature(cause))
+    step = next(filter(None, (failure.idle_after_step for failure in alike)), None)
+    return None if step is None else LateError(incident.number, attempt.number, step)
+
+
+def _is_own(occurrence: Occurrence) -> bool:
+    """Whether the script has raised the error, and no device, memory, storage or peer has caused it."""
+    failure = occurrence.failure
+    if failure.own_error is not None or (failure.exception or "").startswith(_TORCH_DISTRIBUTED):
+        return False
+    if occurrence.incident.fault is FaultClass.OUTAGE:  # such as a refused upload
+        return failure.code == FailureKind.RAISED and failure.outage in (Outage.SERVER, Outage.TIMEOUT)
+    return is_script_exception(occurrence)
+
+
+def find_unrepeated_incident(job: Job) -> Incident | None:
+    """Return the late error's incident, if the latest attempt was ended because it would have started over."""
+    attempt = job.latest_attempt
+    if attempt is None or attempt.late_error is None or attempt.fatal_risk is None:
+        return None
+    return job.incidents[attempt.late_error.incident - 1] if attempt.fatal_risk.code == TRAINING_REPEATED else None

@@ -1,0 +1,89 @@
+"""A restart is told not to start over only after the script's own error, and only if nobody has asked for it."""
+
+import pytest
+from tests.decisions.playbook import After, asks, fails, goes_on, heard, killed, raised, running, spec_of
+
+from zrun.decisions.events import ProtectionReported, RiskReported
+from zrun.decisions.transitions import Stage
+from zrun.decisions.views.status import verdict_view
+from zrun.spec.job import Restart, Rule
+from zrun.wire.report import Protection
+from zrun.wire.risks import ResumeRisk
+
+LATE = {"step": 60, "after_step": 60, "idle_after_step": 60}
+BUG = raised(0, "KeyError", **LATE)
+
+
+def restart_after(*failures, **restart):
+    return fails(running(spec_of(restart=Restart(**restart))), 1, *failures, step=60).given(After(5.0))
+
+
+def plan_of(play):
+    return play.job.nodes["a"].order.run
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_late"),
+    [
+        (BUG, True),
+        (raised(0, "ConnectionRefusedError", outage="server", **LATE), True),
+        (raised(0, "KeyError", step=61), False),
+        (raised(0, "OSError", outage="storage", **LATE), False),
+        (raised(0, "RuntimeError", message="CUDA error: an illegal memory access was encountered", **LATE), False),
+        (raised(0, "torch.OutOfMemoryError", message="CUDA out of memory. Tried to allocate 2 GiB", **LATE), False),
+        (raised(0, "KeyError", collective="barrier #7", **LATE), True),
+        (raised(0, "RuntimeError", message="[gloo/tcp/pair.cc:537] Connection closed by peer", **LATE), False),
+        (raised(0, "torch.distributed.DistBackendError", message="NCCL error: unhandled system error", **LATE), False),
+        (raised(0, "KeyError", own_error={"where": "zrun.state:1", "switch": None}, **LATE), False),
+        (killed(0), False),
+    ],
+)
+def test_only_the_scripts_own_error_is_late(failure, is_late):
+    plan = plan_of(restart_after(failure))
+    assert (plan.attempt, plan.late_error) == (2, (1, 60) if is_late else None)
+
+
+@pytest.mark.parametrize(
+    ("restart", "is_late"),
+    [
+        ({"max_restarts": 1}, False),
+        ({"policy": "on-failure"}, False),
+        ({"policy": "on-failure", "rules": [Rule(do="restart", regex="KeyError")]}, False),
+        ({"policy": "on-failure", "rules": [Rule(do="restart", regex="ValueError")]}, True),
+        ({"policy": "on-failure", "args": ["--resume"]}, True),
+    ],
+)
+def test_a_job_that_asks_for_restarts_gets_them(restart, is_late):
+    assert (plan_of(restart_after(BUG, **restart)).late_error is not None) == is_late
+
+
+def test_a_training_that_zrun_saves_is_restarted():
+    play = running().given(ProtectionReported(1, Protection(saver="zrun")))
+    assert plan_of(fails(play, 1, BUG, step=60).given(After(5.0))).late_error is None
+
+
+def test_the_error_holds_until_a_restart_has_resumed():
+    play = restart_after(BUG).given(heard("a", "running", 2))
+    assert plan_of(fails(play, 2, killed(0, step=3), step=2).given(After(30.0))).late_error == (1, 60)
+    goes_on(play, 3, resumed=60)
+    assert plan_of(fails(play, 3, killed(0), step=60).given(After(30.0))).late_error is None
+
+
+def test_the_verdict_has_the_scripts_error_and_a_resume_starts_over():
+    risk = ResumeRisk("training-repeated", "a restart does not load the weights", "run `zrun resume`")
+    play = goes_on(restart_after(BUG), 2).given(RiskReported(2, risk), heard("a", "idle", 2), After(5.0))
+    verdict = verdict_view(play.job)
+    assert (play.job.stage, verdict["incident"], verdict["resume_risks"]) == (Stage.FAILED, 1, [])
+    assert "KeyError" in verdict["reason"]
+    assert "not retried: a restart does not load the weights" in verdict["reason"]
+
+    plan = plan_of(play.given(asks("resume"), heard("a", "idle", 2)))
+    assert (plan.attempt, plan.late_error) == (3, None)
+
+
+@pytest.mark.parametrize("command", ["restart", "relaunched"])
+def test_a_requested_attempt_may_start_over(command):
+    play = goes_on(restart_after(BUG), 2).given(asks(command))
+    plan = plan_of(fails(play, 2, killed(0, step=3), step=2).given(After(30.0)))
+    assert (plan.attempt, plan.late_error) == (3, None)
+    assert [attempt.requested_attempt for attempt in play.job.attempts] == [1, 1, 3]

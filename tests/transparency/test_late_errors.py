@@ -1,0 +1,78 @@
+"""Has a script raise once after it has saved its weights, under plain torchrun and under zrun.
+
+It continues the table of test_after_fault.py. zrun must either fail as torchrun does, with the same files, or restart
+and succeed.
+"""
+
+import re
+from dataclasses import dataclass
+
+import pytest
+
+from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS
+
+
+@dataclass(frozen=True)
+class Case:
+    name: str
+    command: str
+    succeeds: bool = False
+    options: str = ""
+    """zrun's own."""
+    ranks: int = 1
+
+
+CASES = [
+    Case("bug", "late_error.py bug"),
+    Case("refused-upload", "late_error.py upload"),
+    Case("two-ranks", "late_error.py bug", ranks=2),
+    Case("without-loader", "late_error.py bug --no-loader"),
+    Case("cleared-folder", "late_error.py bug --clears"),
+    Case("refused-option", "late_error.py bug --with-option"),
+    Case("trainer-without-state", "late_trainer.py", options="--set disable_hooks=state"),
+    Case("trainer", "late_trainer.py", succeeds=True),
+    Case("asks-for-restarts", "late_error.py bug", succeeds=True, options="--max-restarts 1"),
+    Case("loads-its-weights", "late_error.py upload --finds-weights", succeeds=True),
+    Case("out-of-memory", "late_error.py memory", succeeds=True),
+    Case("loader-error", "late_error.py loader", succeeds=True),
+    Case("next-batch", "late_error.py next-batch", succeeds=True),
+    Case("saved-in-cleanup", "late_error.py between-steps", succeeds=True),
+]
+
+
+def count_updates(side):
+    return len((side.root / "updates.log").read_text().splitlines())
+
+
+def read_results(side):
+    """Trainer's record of its arguments names the host and the time."""
+    return {name: content for name, content in side.files().items() if not name.endswith("training_args.bin")}
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def test_an_error_after_the_training_does_not_repeat_it(sides, case):
+    bare, zrun = sides
+    launcher = f"[torchrun|zrun {case.options}] --standalone --local-addr 127.0.0.1 --nproc-per-node {case.ranks}"
+    line = f"OMP_NUM_THREADS=1 {launcher} {case.command}"
+    assert bare.run(line)[0] == 1
+
+    status, output, errors = zrun.run(line)
+    console = (output + errors).decode()
+    print(console)
+    assert (status == 0) == case.succeeds
+    if case.succeeds:
+        return
+
+    assert count_updates(zrun) <= count_updates(bare) + WARM_UP_STEPS
+    assert read_results(zrun) == read_results(bare)
+    (verdict,) = zrun.verdicts()
+    assert verdict["incident"] == 1
+    assert "a restart does not load them" in verdict["reason"]
+    if case.name == "bug":
+        assert "KeyError: 'test_error'" in verdict["reason"]
+        command = re.search(r"`(zrun --resume=.*?)`", console)[1]
+        assert zrun.run(f"OMP_NUM_THREADS=1 {command}")[0] == 0
