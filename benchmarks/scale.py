@@ -2,6 +2,7 @@
 
     python -m benchmarks.scale [--agents 4000] [--nodes-per-job 100] [--seconds 20] [--lease 60]
     python -m benchmarks.scale --graceful-stop
+    python -m benchmarks.scale --start
 
 A real coordinator serves simulated agents (simulated_agents.py), each with 8 ranks and its own socket. Half of the CPU
 time is machine overhead, so it is also given relative to a baseline: the same web server discarding the same reports.
@@ -9,6 +10,8 @@ Agents report at the usual rate for the lease; unlike real ones, they never slow
  `false_restarts` counts attempts lost to expired leases.
 `--graceful-stop` instead stops one job of 200 nodes and one of 2,000 at a common step, each on a new coordinator. The
 targets are an agreement within 5 s, and at most 15 times the coordinator's CPU time for 10 times the nodes.
+`--start` instead gives the coordinator's CPU time from the submission of one job of 100 or 1,000 nodes until it runs.
+The agents either are there before the job is submitted, as in a standing cluster, or join it, as under Slurm.
 Requires `ulimit -n` above the number of agents.
 """
 
@@ -59,6 +62,7 @@ CONNECT_AT_ONCE = 200
 SETTLE_S = 20.0
 """Warm-up steps of one second, after which the hang detector knows the step time and uses its quick check."""
 STOPPED_NODES = (200, 2000)
+STARTED_NODES = (100, 1000)
 
 
 @dataclass
@@ -228,8 +232,7 @@ async def measure_graceful_stop(cluster: Cluster, nodes: int) -> dict[str, Any]:
     async with httpx2.AsyncClient(base_url=cluster.address, headers=headers, timeout=120) as http:
         job = await submit(http, cluster.folder / "runs" / "job-000000", nodes, LEASE_S)
         await until(lambda: len(cluster.running) == nodes)
-        while (await http.get("/api/jobs")).json()["jobs"][0]["state"] != "RUNNING":  # noqa: ASYNC110 - as in `until`
-            await asyncio.sleep(1.0)
+        await until_running(http)
         await asyncio.sleep(5.0)  # the coordinator is still writing the events of the start
         cpu, began = cluster.cpu_s, time.monotonic()
         await http.post(f"/api/jobs/{job}/stop")
@@ -242,6 +245,30 @@ async def measure_graceful_stop(cluster: Cluster, nodes: int) -> dict[str, Any]:
     beating.cancel()
     await cluster.leave()
     return {"nodes": nodes, **{name: round(value, 3) for name, value in found.items()}}
+
+
+async def measure_start(cluster: Cluster, nodes: int, *, agents_first: bool) -> dict[str, Any]:
+    """Measure the CPU time from one job's submission until it runs."""
+    beating = asyncio.create_task(cluster.beat(report_interval_s(0.0, LEASE_S)))
+    if agents_first:
+        await cluster.connect(nodes)
+    headers = {"Authorization": f"Bearer {cluster.token}"}
+    async with httpx2.AsyncClient(base_url=cluster.address, headers=headers, timeout=120) as http:
+        await http.get("/api/jobs")  # the server builds its routes at the first request
+        cpu = cluster.cpu_s
+        await submit(http, cluster.folder / "runs" / "job-000000", nodes, LEASE_S)
+        await cluster.connect(nodes, first=len(cluster.agents))
+        await until(lambda: len(cluster.running) == nodes)
+        await until_running(http, every_s=0.2)
+        cpu_s = cluster.cpu_s - cpu
+    beating.cancel()
+    await cluster.leave()
+    return {"nodes": nodes, "agents_first": agents_first, "cpu_s": round(cpu_s, 3)}
+
+
+async def until_running(http: httpx2.AsyncClient, every_s: float = 1.0) -> None:
+    while (await http.get("/api/jobs")).json()["jobs"][0]["state"] != "RUNNING":  # noqa: ASYNC110 - as in `until`
+        await asyncio.sleep(every_s)
 
 
 async def until(true: Callable[[], bool], within_s: float = 600.0, every_s: float = 0.05) -> None:
@@ -295,8 +322,10 @@ def on_new_coordinator(measurement: Callable[[Cluster], Coroutine[Any, Any, dict
 @click.option("--seconds", default=20.0, show_default=True)
 @click.option("--lease", default=LEASE_S, show_default=True, help="restart.lease of the jobs, in seconds.")
 @click.option("--graceful-stop", is_flag=True, help="Instead, stop one job of 200 nodes and one of 2,000.")
-def main(agents: int, nodes_per_job: int, seconds: float, lease: float, graceful_stop: bool) -> None:
-    agents = max(STOPPED_NODES) if graceful_stop else agents
+@click.option("--start", "one_start", is_flag=True, help="Instead, start one job of 100 nodes and one of 1,000.")
+def main(agents: int, nodes_per_job: int, seconds: float, lease: float, graceful_stop: bool, one_start: bool) -> None:
+    if graceful_stop or one_start:
+        agents = max(STOPPED_NODES if graceful_stop else STARTED_NODES)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     assert hard > agents + 100, f"ulimit -n allows {hard} open files, {agents} agents need more (soft limit {soft})"
@@ -307,6 +336,13 @@ def main(agents: int, nodes_per_job: int, seconds: float, lease: float, graceful
             f"{part}_cpu_ratio": large[f"{part}_cpu_s"] / small[f"{part}_cpu_s"] for part in ("agreed", "stopped")
         }
         found = {"small": small, "large": large, **{name: round(ratio, 1) for name, ratio in ratios.items()}}
+    elif one_start:
+        starts = [
+            on_new_coordinator(functools.partial(measure_start, nodes=nodes, agents_first=agents_first))
+            for agents_first in (True, False)
+            for nodes in STARTED_NODES
+        ]
+        found = {"starts": starts}
     else:
         found = on_new_coordinator(lambda cluster: measure(cluster, agents, nodes_per_job, seconds, lease))
     print(json.dumps(found, indent=2))

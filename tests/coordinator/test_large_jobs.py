@@ -1,15 +1,19 @@
-"""The work of a save, a stop or a finish grows linearly with one job's nodes. It is counted, not timed."""
+"""The work of a start, a save, a stop or a finish grows linearly with one job's nodes. It is counted, not timed."""
 
 import sys
+from contextlib import closing
 
 import pytest
 from benchmarks.simulated_agents import stop_gracefully
 from msgspec.structs import replace
+from tests.decisions.playbook import asks, gone, heard, spec_of, started, submitted
 from tests.support.coordinator.world import World, block
 
 from zrun.coordinator.api.agents import handle_frame, register_connection
 from zrun.coordinator.jobs.saved_state import encode_state
+from zrun.decisions.actions import PublishState
 from zrun.decisions.events import Command
+from zrun.decisions.job.machine import JobMachine
 from zrun.spec.job import Placement
 from zrun.wire.frames import PROTOCOL, decode_down, encode
 from zrun.wire.order import JobOrder, LaunchPlan, Order, Peer, PeerLists
@@ -31,14 +35,16 @@ class LargeJob(World):
         }
         self.lists = {name: PeerLists() for name in names} if keeps_peers else None
         self.reports, self.orders, self.sent_bytes = {}, {}, 0
+        schedule = self.cluster.schedule
+        self.cluster.schedule = lambda: None  # with over 100 nodes, it limits itself to a tenth of the time
         for name in names:
             self.report(name, None)
+        schedule()
         self.members = names[:nodes][:: -1 if reverse else 1]
         running = JobReport(Doing.RUNNING, 1, 1, rows=block(5), resumed_step=0, master_port=1)
         self.round(lambda *_: replace(running, checkpoints=[CheckpointInfo(2, "", "step-2", 1, 1.0)]))
         self.now += 1
         self.round(lambda report, _: report)
-        self.cluster.schedule = lambda: None  # with over 100 nodes, it limits itself to a tenth of the time
         assert (self.job.state.state, self.job.state.spares) == ("RUNNING", (names[-1],))
 
     def report(self, name, report):
@@ -84,10 +90,9 @@ def finish(job):
     assert (job.job.state.state, job.job.event_summary.verified) == ("SUCCEEDED", (1, 8))
 
 
-def count_work(job, action):
-    """Return the lines of Python that ran, the bytes sent to the agents, and the size of the job's saved state."""
-    lines, before, tracer = 0, job.sent_bytes, sys.gettrace()
-    state_bytes = len(encode_state(job.job.saved_state()))
+def count_lines(action):
+    """Return how many lines of Python `action()` runs."""
+    lines, tracer = 0, sys.gettrace()
 
     def trace(_frame, event, _argument):
         nonlocal lines
@@ -96,10 +101,18 @@ def count_work(job, action):
 
     sys.settrace(trace)
     try:
-        action(job)
+        action()
     finally:
         sys.settrace(tracer)
-        job.file_writer.close()
+    return lines
+
+
+def count_work(job, action):
+    """Return the lines of Python that ran, the bytes sent to the agents, and the size of the job's saved state."""
+    before = job.sent_bytes
+    state_bytes = len(encode_state(job.job.saved_state()))
+    with closing(job.file_writer):
+        lines = count_lines(lambda: action(job))
     return lines, job.sent_bytes - before, state_bytes
 
 
@@ -108,6 +121,46 @@ def count_work(job, action):
 def test_four_times_the_nodes_take_four_times_the_work(tmp_path, action, reverse):
     small, large = (count_work(LargeJob(tmp_path / str(nodes), nodes, reverse=reverse), action) for nodes in (16, 64))
     assert all(more <= 4.1 * less for less, more in zip(small, large, strict=True)), (small, large)
+
+
+def test_the_coordinator_starts_four_times_the_nodes_with_four_times_the_work(tmp_path):
+    def start(nodes):
+        LargeJob(tmp_path / str(nodes), nodes).file_writer.close()
+
+    start(2)  # the first job pays for the lazy imports
+    assert count_lines(lambda: start(256)) <= 4.1 * count_lines(lambda: start(64))
+
+
+def joins(names):
+    return [heard(name) for name in names]
+
+
+def set_up(names):
+    return [*joins(names), *(heard(name, doing, 1) for doing in ("setup", "starting") for name in names)]
+
+
+def resumed(names):
+    """The job knows all its nodes from before, and must say at each report why the others are not ready."""
+    return [*joins(names[1:]), asks("stop"), *map(gone, names[1:]), asks("resume"), *joins(names)]
+
+
+def count_start(story, nodes, nodes_min):
+    """Return the lines of Python that the job's machine runs until attempt 1 does, and the length of its reasons."""
+    machine = JobMachine(JOB)
+    spec = replace(spec_of(nodes), nodes_min=nodes_min)
+    events = [submitted(spec), *story([f"m{number:04}" for number in range(nodes)]), started(1)]
+    actions = []
+    lines = count_lines(lambda: actions.extend(machine.handle(event, n, 0.0) for n, event in enumerate(events, 1)))
+    assert (machine.job.state, len(machine.job.latest_attempt.nodes)) == ("RUNNING", nodes)
+    return lines, sum(len(action.reason) for some in actions for action in some if isinstance(action, PublishState))
+
+
+@pytest.mark.parametrize(
+    ("story", "is_elastic"), [(joins, False), (joins, True), (set_up, False), (resumed, False), (resumed, True)]
+)
+def test_the_decisions_of_a_start_take_linear_work_and_text(story, is_elastic):
+    small, large = (count_start(story, nodes, nodes // 2 if is_elastic else nodes) for nodes in (128, 512))
+    assert all(more <= 4.2 * less for less, more in zip(small, large, strict=True)), (small, large)
 
 
 def test_an_agent_of_an_earlier_release_gets_the_peers_with_every_order(tmp_path):

@@ -31,6 +31,7 @@ from zrun.decisions.events import (
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.membership import leases, nodes, silence
+from zrun.decisions.job.membership.placement import Readiness
 from zrun.decisions.job.membership.silence import Silence
 from zrun.decisions.job.orders import send_desired_states
 from zrun.decisions.job.state import Job
@@ -177,6 +178,7 @@ class Coordinator:
         actions = self.machine.handle(event, number, self.world.now)
         self.journal.append((number, self.world.now, event, actions))
         self._look_at_everybody(number)
+        self._check_readiness()
         self.world.tell(f"{number} {_short(event)} -> {self.job.stage}: {self.job.reason}")
         for action in actions:
             if isinstance(action, OpenIncident):
@@ -192,6 +194,12 @@ class Coordinator:
         send_desired_states(turn)
         if turn.actions:
             raise BrokenInvariantError(f"overlooked: {turn.actions}")
+
+    def _check_readiness(self) -> None:
+        """What a waiting machine has kept about its nodes must equal what a search of all of them finds."""
+        kept = self.machine._readiness
+        if kept is not None and vars(kept) != vars(Readiness(self.job.nodes.values(), kept.spec)):
+            raise BrokenInvariantError(f"outdated readiness: {vars(kept)}")
 
     def _wake(self) -> None:
         """The machine is called at its deadline, neither before nor after."""

@@ -5,6 +5,7 @@ from typing import Any
 
 from zrun.core.states import FaultClass
 from zrun.decisions.actions import Action, CloseIncident, FinishJob, OpenIncident, RecordEvent, UpdateIncident
+from zrun.decisions.job.membership.placement import Readiness
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.transitions import TRANSITIONS, IllegalTransitionError, Stage
 from zrun.spec.job import JobSpec
@@ -22,6 +23,8 @@ class EventContext:
         self.number = number
         self.now = now
         self.actions: list[Action] = []
+        self.readiness: Readiness | None = None
+        """Caches which nodes could take the next attempt. It lasts for as long as only nodes' reports change them."""
         self._history = history
         """The latest events and transitions, for the message of an IllegalTransitionError."""
 
@@ -38,6 +41,7 @@ class EventContext:
             raise IllegalTransitionError(self.job.stage, stage, list(self._history))
         self._history.append(f"  {self.job.stage} -> {stage}: {reason}")
         self.attribute_time(self.job.stage)
+        self.readiness = None
         self.job.stage = stage
         self.job.reason = reason
 

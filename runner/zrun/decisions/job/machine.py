@@ -89,7 +89,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
 from zrun.decisions.job.incidents import evidence, suspicions
 from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes, reports, silence
-from zrun.decisions.job.membership.placement import WAIT_EXPIRED, choose_spares, find_available_nodes
+from zrun.decisions.job.membership.placement import WAIT_EXPIRED, Readiness, choose_spares, find_available_nodes
 from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.job.orders import DesiredStateKey, send_desired_states
 from zrun.decisions.job.recovery import faults
@@ -115,6 +115,8 @@ class JobMachine:
         self._history: deque[str] = deque(maxlen=HISTORY_LINES)
         self._desired_state_key: DesiredStateKey | None = None
         """What the nodes' orders were last derived from. While it is unchanged, most nodes need no new check."""
+        self._readiness: Readiness | None = None
+        """The previous event's `EventContext.readiness`."""
 
     def deadline(self) -> float:
         """Return the machine time at which `TimerFired` is due, or inf if no timer is set."""
@@ -142,6 +144,10 @@ class JobMachine:
         """Apply the event, fire the timers, take the transitions, and bring the spares and the orders up to date."""
         job = context.job
         stage_and_attempt = (job.stage, job.attempt)
+        # A report changes only its own node. Any other event, or one that raises, may change all.
+        if isinstance(event, NodeHeard):
+            context.readiness = self._readiness
+        self._readiness = None
         reporting_node = _dispatch(context, event)
         # A report is routine if it comes from one of the attempt's own nodes, and no timer is due.
         is_routine_report = nodes.is_member(job, reporting_node) and job.due > context.now
@@ -155,6 +161,7 @@ class JobMachine:
             _update_spares(job)
         negotiate_common_step(job, reporting_node)
         self._desired_state_key = send_desired_states(context, reporting_node, self._desired_state_key)
+        self._readiness = context.readiness
 
 
 def _dispatch(context: EventContext, event: Event) -> str:
@@ -267,6 +274,8 @@ def _handle_report(context: EventContext, event: NodeHeard) -> str:
     node = reports.apply_report(context, event)
     if node is None:
         return ""
+    if context.readiness is not None:
+        context.readiness.update(node)
     faults.check_member(context, node)
     running.track_setup(context, node)
     handle_termination_notice(context, node, term_seen=event.term_seen)
@@ -319,6 +328,7 @@ def _fire_timers(context: EventContext) -> None:
 
 def _handle_timer(context: EventContext, name: str) -> None:
     """Act on a timer that has fired. One without a branch here, such as the backoff, only delays `_advance`."""
+    context.readiness = None
     if name == silence.RECONNECT:
         silence.end_reconnect_grace(context)
         for node in nodes.members(context.job):

@@ -36,8 +36,12 @@ def track_setup(context: EventContext, node: Member) -> None:
     if job.stage is Stage.STARTING and node.doing is Doing.SETUP and is_member(job, node.name):
         names = ", ".join(member.name for member in members(job) if _is_in_setup(job, member))
         context.transition(Stage.SETUP, f"running setup commands on {names}")
-    elif job.stage is Stage.SETUP and not any(_is_in_setup(job, member) for member in members(job)):
+    elif job.stage is Stage.SETUP and _has_finished_setup(job):
         context.transition(Stage.STARTING, f"attempt {job.attempt}: setup finished, starting workers")
+
+
+def _has_finished_setup(job: Job) -> bool:
+    return all_members_satisfy(job, "set up", lambda member: not _is_in_setup(job, member))
 
 
 def _is_in_setup(job: Job, node: Member) -> bool:

@@ -15,8 +15,8 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.addresses import choose_addresses, move_first_node
 from zrun.decisions.job.membership.exclusion import READMIT, schedule_readmission
 from zrun.decisions.job.membership.node_faults import NODE_CHECK, START_CHECK, request_start_check
-from zrun.decisions.job.membership.nodes import describe_active_nodes, describe_stray_nodes, members
-from zrun.decisions.job.membership.placement import choose_nodes, count_ranks
+from zrun.decisions.job.membership.nodes import all_members_satisfy, describe_active_nodes, describe_stray_nodes
+from zrun.decisions.job.membership.placement import MAX_NAMED_NODES, Readiness, choose_nodes, count_ranks
 from zrun.decisions.job.membership.silence import RECONNECT
 from zrun.decisions.job.membership.size import describe_requirement, narrow_range
 from zrun.decisions.job.recovery.late_errors import find_late_error
@@ -40,9 +40,10 @@ def try_to_start(context: EventContext) -> None:
     if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
         return  # the delay before a restart, or a health check of the nodes, is not over yet
 
+    readiness = _find_readiness(context)
     # Attempts must not overlap. Wait for the nodes that report running workers, and then for those of the last
     # attempt that may still have some. That attempt is `down` once none can.
-    busy_nodes = describe_stray_nodes(job)
+    busy_nodes = describe_stray_nodes(job) if readiness.strays else []
     if not busy_nodes and job.latest_attempt is not None and not job.latest_attempt.down:
         busy_nodes = describe_active_nodes(job)
     if busy_nodes:
@@ -50,22 +51,39 @@ def try_to_start(context: EventContext) -> None:
         return
 
     previous_nodes = job.latest_attempt.nodes if job.latest_attempt is not None else ()
-    # The range of nodes narrows to a single size if the job's saved work loads only at that size.
-    placement = choose_nodes(job.nodes.values(), narrow_range(job, context.spec), previous_nodes, job.spares)
-    if not placement.nodes:
+    size = readiness.attempt_size
+    if not size:
         # Waiting is pointless if every node has announced its end, as when the whole allocation is preempted.
-        if job.stage is Stage.RETRYING and all(member.leaving_in_s is not None for member in members(job)):
+        if job.stage is Stage.RETRYING and _are_all_leaving(job):
             _end_as_preempted(context, previous_nodes)
         else:
-            _wait_for_missing_nodes(context, placement.reason)
+            _wait_for_missing_nodes(context, readiness)
         return
 
-    if wait_for_more_nodes(context, len(placement.nodes)):
-        context.set_reason(f"{placement.reason}: more may join within {context.spec.placement.gather_s:g} s")
+    if wait_for_more_nodes(context, size):
+        if size > MAX_NAMED_NODES:
+            chosen = f"on {size} of up to {readiness.spec.nodes_max} nodes"
+        else:
+            chosen = choose_nodes(job.nodes.values(), readiness.spec, previous_nodes, job.spares).reason
+        context.set_reason(f"{chosen}: more may join within {context.spec.placement.gather_s:g} s")
         return
+
+    placement = choose_nodes(job.nodes.values(), readiness.spec, previous_nodes, job.spares)
     # If the job asks for a node check before its start, this begins the check, and a later call starts the attempt.
     if not request_start_check(context, placement.nodes):
         _start_attempt(context, placement.nodes, placement.reason)
+
+
+def _find_readiness(context: EventContext) -> Readiness:
+    # The range of nodes narrows to a single size if the job's saved work loads only at that size.
+    spec = narrow_range(context.job, context.spec)
+    if context.readiness is None or context.readiness.spec != spec:
+        context.readiness = Readiness(context.job.nodes.values(), spec)
+    return context.readiness
+
+
+def _are_all_leaving(job: Job) -> bool:
+    return all_members_satisfy(job, "leaving", lambda member: member.leaving_in_s is not None)
 
 
 def _end_as_preempted(context: EventContext, leaving_nodes: tuple[str, ...]) -> None:
@@ -80,11 +98,11 @@ def _end_as_preempted(context: EventContext, leaving_nodes: tuple[str, ...]) -> 
     persist.end_job_after_persisting(context, conclusion, at_once=job.policy < Policy.V8)
 
 
-def _wait_for_missing_nodes(context: EventContext, reason: str) -> None:
+def _wait_for_missing_nodes(context: EventContext, readiness: Readiness) -> None:
     """Report that the job has too few nodes, and set the SHORTAGE timer if the wait for them is limited."""
     job = context.job
     persist.write_while_waiting(context)
-    schedule_readmission(context)
+    schedule_readmission(context, readiness)
 
     wait_s = context.spec.placement.wait_s
     # A node that the job has excluded as suspect is taken back at the READMIT timer. Under srun, the wait for
@@ -96,7 +114,7 @@ def _wait_for_missing_nodes(context: EventContext, reason: str) -> None:
     may_expire = job.stage is Stage.RETRYING or bool(size_requirement)
     if wait_s is not None and may_expire and SHORTAGE not in job.timers and not readmitting:
         context.set_timer(SHORTAGE, wait_s)
-    context.set_reason("; ".join(filter(None, [reason, size_requirement, job.waits])))
+    context.set_reason("; ".join(filter(None, [readiness.describe_shortage(), size_requirement, job.waits])))
 
 
 def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:

@@ -15,6 +15,14 @@ def node(name: str, **more: Any) -> Member:
     return Member(name, boot=f"{name}1", **({"fresh": True} | more))
 
 
+def test_many_ineligible_nodes_are_counted_by_their_obstacle() -> None:
+    away = [node(f"away{number}", fresh=False) for number in range(30)]
+    unfit = [node(f"unfit{number}", unfit=f"error {number}") for number in range(5)]
+    reason = choose_nodes([node("a"), *unfit, *away], spec_of(nodes=36)).reason
+    assert reason.startswith("waiting for 35 more nodes: 1 of 36 ready (each of 30 nodes has not reconnected since")
+    assert reason.endswith("; one node could not start this job: error 2; 2 more for other reasons)")
+
+
 def test_initial_node_ranks_are_assigned_by_name() -> None:
     assert choose_nodes([node("b"), node("a")], spec_of(nodes=2)).nodes == ("a", "b")
 

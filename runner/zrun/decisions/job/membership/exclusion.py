@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.membership.placement import find_available_nodes
+from zrun.decisions.job.membership.placement import Readiness, find_available_nodes
 from zrun.decisions.job.membership.size import narrow_range
 from zrun.decisions.job.state import Job
 
@@ -28,9 +28,9 @@ def readmit(context: EventContext, node: str, why: str) -> None:
         context.record("node-readmitted", node=node, why=why)
 
 
-def schedule_readmission(context: EventContext) -> None:
+def schedule_readmission(context: EventContext, readiness: Readiness) -> None:
     """Call while the job has too few nodes to start."""
-    if READMIT not in context.job.timers and any(node.excluded for node in context.job.nodes.values()):
+    if READMIT not in context.job.timers and readiness.excluded:
         context.set_timer(READMIT, READMIT_S)
 
 

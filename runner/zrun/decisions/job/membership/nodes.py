@@ -149,12 +149,17 @@ def _name_with_delay(node: Member) -> str:
     return node.name
 
 
+def is_stray(node: Member) -> bool:
+    """Between attempts, return whether the node reports that it still runs one."""
+    return node.fresh and not node.silent and node.doing not in DEAD
+
+
 def describe_stray_nodes(job: Job) -> list[str]:
     """Describe the nodes that still run an attempt that has ended."""
     return [
         f"{node.name} ({_describe_state(node)}, attempt {node.attempt})"
         for node in job.nodes.values()
-        if node.fresh and not node.silent and node.doing not in DEAD
+        if is_stray(node)
     ]
 
 

@@ -3,10 +3,12 @@
 A node allocated to another job is reported to this job as gone, so it is never chosen.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from zrun.decisions.job.membership.nodes import is_stray
 from zrun.decisions.job.state import Member
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Doing, NodeReport
@@ -19,6 +21,9 @@ WORKLOAD: Final = "zrun/workload"
 """An agent with this label serves only jobs whose placement.labels require it: a pod has one job's image and code."""
 WAIT_EXPIRED: Final = "placement.wait expired"
 """How the reason begins if a job was preempted because nodes were missing for too long."""
+MAX_NAMED_NODES: Final = 32
+"""The reason for a wait names at most this many nodes, because it is logged again at each node's report."""
+_MAX_COUNTED_OBSTACLES: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +32,89 @@ class NodeSelection:
 
     nodes: tuple[str, ...]
     reason: str
+
+
+class Readiness:
+    """Sorts a job's nodes by whether they can take an attempt under `spec`. Call `update` after a node has changed.
+
+    A waiting job asks at every node's report whether it can start. Searching all nodes for each answer would make a
+    start quadratic in their number.
+    """
+
+    def __init__(self, nodes: Iterable[Member], spec: JobSpec) -> None:
+        self.spec = spec
+        self.healthy: set[str] = set()
+        self.unhealthy: set[str] = set()
+        """The nodes that could take the attempt, but report a hardware problem."""
+        self.strays: set[str] = set()
+        """The nodes that still run an attempt that has ended."""
+        self.excluded: set[str] = set()
+        self.positions: dict[str, int] = {}
+        """The order in which the nodes have joined."""
+        self._obstacles: dict[str, str] = {}
+        """Why each of the other nodes is ineligible."""
+        self._obstacle_counts: Counter[str] = Counter()
+        for node in nodes:
+            self.update(node)
+
+    def update(self, node: Member) -> None:
+        self._forget(node.name)
+        self.positions.setdefault(node.name, len(self.positions))
+        if obstacle := _why_ineligible(node, self.spec):
+            self._obstacles[node.name] = obstacle
+            self._obstacle_counts[obstacle] += 1
+        elif node.hardware_problem:
+            self.unhealthy.add(node.name)
+        else:
+            self.healthy.add(node.name)
+
+        if is_stray(node):
+            self.strays.add(node.name)
+        if node.excluded:
+            self.excluded.add(node.name)
+
+    def _forget(self, name: str) -> None:
+        for names in (self.healthy, self.unhealthy, self.strays, self.excluded):
+            names.discard(name)
+        if obstacle := self._obstacles.pop(name, ""):
+            self._obstacle_counts[obstacle] -= 1
+            if not self._obstacle_counts[obstacle]:
+                del self._obstacle_counts[obstacle]
+
+    @property
+    def attempt_size(self) -> int:
+        """The number of nodes that an attempt would get now, or 0. Unhealthy ones count only if it needs some."""
+        usable = len(self.healthy)
+        if usable < self.spec.nodes_min:
+            usable += len(self.unhealthy)
+        if usable < self.spec.nodes_min:
+            return 0
+        return min(usable, max(self.spec.nodes_min, self.spec.nodes_max))
+
+    def describe_shortage(self) -> str:
+        have = len(self.healthy) + len(self.unhealthy)
+        need = self.spec.nodes_min
+        if need == 1 and not self._obstacles:
+            return "waiting for its agent"
+        lack = need - have
+        text = f"waiting for {lack} more node{'s' if lack > 1 else ''}: {have} of {need} ready"
+        return f"{text} ({self._describe_obstacles()})" if self._obstacles else f"{text}, no other node is registered"
+
+    def _describe_obstacles(self) -> str:
+        """Name each ineligible node with its obstacle. If they are many, count the most common obstacles instead."""
+        if len(self._obstacles) <= MAX_NAMED_NODES:
+            names = sorted(self._obstacles, key=self.positions.__getitem__)
+            return "; ".join(f"{name} {self._obstacles[name]}" for name in names)
+
+        # A tie goes by the text, so that the result does not depend on when this object was built.
+        counts = sorted(self._obstacle_counts.items(), key=lambda item: (-item[1], item[0]))
+        parts = [
+            f"each of {count} nodes {obstacle}" if count > 1 else f"one node {obstacle}"
+            for obstacle, count in counts[:_MAX_COUNTED_OBSTACLES]
+        ]
+        if others := sum(count for _, count in counts[_MAX_COUNTED_OBSTACLES:]):
+            parts.append(f"{others} more for other reasons")
+        return "; ".join(parts)
 
 
 def choose_nodes(
@@ -38,24 +126,16 @@ def choose_nodes(
     of the lost node. `spares` are chosen before other new nodes. Nodes that report a hardware problem are used only
     if the job could not start otherwise.
     """
-    usable_nodes: list[str] = []
-    unhealthy: list[str] = []
-    obstacles: list[str] = []
-    for node in nodes:
-        obstacle = _why_ineligible(node, spec)
-        if obstacle:
-            obstacles.append(f"{node.name} {obstacle}")
-        elif node.hardware_problem:
-            unhealthy.append(node.name)
-        else:
-            usable_nodes.append(node.name)
+    readiness = Readiness(nodes, spec)
+    size = readiness.attempt_size
+    if not size:
+        return NodeSelection((), readiness.describe_shortage())
 
-    if len(usable_nodes) < spec.nodes_min:
+    usable_nodes = list(readiness.healthy)
+    if len(usable_nodes) < size:
         # Too few nodes are healthy, so add unhealthy ones. False sorts first, which favours the previous attempt's.
-        unhealthy.sort(key=lambda name: name not in prefer)
-        usable_nodes += unhealthy[: max(spec.nodes_min, spec.nodes_max) - len(usable_nodes)]
-    if len(usable_nodes) < spec.nodes_min:
-        return NodeSelection((), _describe_shortage(len(usable_nodes), spec.nodes_min, obstacles))
+        unhealthy = sorted(readiness.unhealthy, key=lambda name: (name not in prefer, readiness.positions[name]))
+        usable_nodes += unhealthy[: size - len(usable_nodes)]
 
     chosen = _assign_node_ranks(usable_nodes, max(spec.nodes_min, spec.nodes_max), prefer, spares)
     size_remark = f" ({len(chosen)} of up to {spec.nodes_max} nodes)" if len(chosen) < spec.nodes_max else ""
@@ -171,11 +251,3 @@ def _why_not_ready(node: Member) -> str:
     if node.doing is not Doing.IDLE:
         return f"is still {node.doing.value}"
     return ""
-
-
-def _describe_shortage(have: int, need: int, why_not: list[str]) -> str:
-    if need == 1 and not why_not:
-        return "waiting for its agent"
-    lack = need - have
-    text = f"waiting for {lack} more node{'s' if lack > 1 else ''}: {have} of {need} ready"
-    return f"{text} ({'; '.join(why_not)})" if why_not else f"{text}, no other node is registered"

@@ -124,6 +124,7 @@ def _await_reconnects(context: EventContext) -> None:
     for node in nodes.members(context.job):
         if node.silent:
             node.fresh = node.silent = node.excused = False
+    context.readiness = None  # this report has changed other nodes too
     context.set_timer(RECONNECT, RECONNECT_S + context.spec.restart.lease_s)
 
 
@@ -160,4 +161,5 @@ def fence_stale_nodes(context: EventContext) -> list[Member]:
 def fence(context: EventContext, node: Member) -> None:
     """Count the node as lost until it reports again, without waiting for its lease."""
     node.silent = node.fenced = True
+    context.readiness = None  # another node's report can lead to this
     context.cancel_timers(LEASE + node.name)
