@@ -89,7 +89,7 @@ class Notifier:
         return bool(self._in_flight)
 
     def _poll_job(self, job: JobRecord) -> None:
-        messages = list_notifications(job.state, self._cluster.clock.now())
+        messages = list_notifications(job.state, self._cluster.clock.now(), job.views.pauses)
         if notifying_job(job):  # the outer job sends them
             self._launch_messages.append(job, messages)
             return

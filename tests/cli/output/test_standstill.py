@@ -184,10 +184,10 @@ def test_a_log_file_gets_one_line_about_a_standstill(run):
 
 def test_a_suspected_hang_in_which_the_job_is_stopped_stays_unproductive():
     play = running().given(verified(1, 50), After(20.0), suspects(1, blind_s=2.0), After(8.0))
-    before = goodput(play.job, play.now, 50)
+    before = goodput(play.job, play.now)
     play.given(asks("stop"), heard("a", "idle", 1, step=50))
     assert play.job.has_ended
-    assert goodput(play.job, play.now, 50) <= before
+    assert goodput(play.job, play.now) <= before
 
 
 def test_a_job_takes_steps_while_one_rank_has_joined(run):

@@ -77,7 +77,7 @@ def test_with_the_advised_grace_the_job_ends_right_after_a_save(interval_s, elap
     assert due_in_s < ending(play).hold_s < grace_s
     assert ending(play.given(verified(1, 1000), saved(1000, interval_s))).hold_s == 0
     assert final_reason(play).endswith("step 1000; steps lost since then: 0")
-    assert time_by_cause(play.job, play.now, 1000).get("stop", 0) < 1
+    assert time_by_cause(play.job, play.now).get("stop", 0) < 1
 
 
 def test_the_advice_agrees_with_zruns_batch_script():

@@ -129,7 +129,7 @@ def test_an_attempt_without_a_step_is_not_productive(unwatched, steps):
     job = play.given(AttemptStarted(1, 0, None), After(100), heard("a", "finished", 1)).done()
     verdict = verdict_view(job)
     assert verdict["goodput"] is None
-    spent = time_by_cause(job, play.now, 0)
+    spent = time_by_cause(job, play.now)
     assert (round(spent["unseen"]), spent.get("train", 0), spent.get("again", 0)) == (100, 0, 0)
     assert format_attempt(verdict["attempts"][0]).startswith(f"attempt 1: finished, {steps}")
 

@@ -23,11 +23,13 @@ from tests.decisions.playbook import (
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
-from zrun.decisions.events import AttemptStarted
+from zrun.decisions.events import AttemptStarted, Suspended
+from zrun.decisions.views.attempt_time import Pauses
 from zrun.decisions.views.dashboard import LiveReports, group_rank_exits, history_view, live_view, rank_rows
 from zrun.decisions.views.goodput import goodput, time_by_cause
 from zrun.decisions.views.rank_grid import MAX_UNHEALTHY, Cell, ranks_view
 from zrun.decisions.views.ranks import NodeRows, pace
+from zrun.decisions.views.standstill import Span, Standstill
 
 ALIVE = RowFlag.ALIVE | RowFlag.STEPPING
 
@@ -131,20 +133,62 @@ def crashed() -> Playbook:
 
 def test_time_by_cause_leaves_nothing_out() -> None:
     play = crashed()
-    spent = time_by_cause(play.job, play.now, 160, saves={2: 3.0})
+    spent = time_by_cause(play.job, play.now, Pauses(saves={2: 3.0}))
     assert sum(spent.values()) == pytest.approx(play.now - play.job.submitted_at, abs=0.01)
     assert spent["save"] == 3.0
     assert spent["down"] >= 2.0
     assert 10 < spent["again"] < 20
-    assert spent["again"] == time_by_cause(play.job, play.now, 160)["again"]
-    share = goodput(play.job, play.now, 160, saves={2: 3.0})
+    assert spent["again"] == time_by_cause(play.job, play.now)["again"]
+    share = goodput(play.job, play.now, Pauses(saves={2: 3.0}))
     assert spent["train"] / sum(spent.values()) == pytest.approx(share, abs=1e-4)
 
 
 def test_the_saves_of_an_attempt_that_has_lost_steps_count_once() -> None:
     play = crashed()
-    spent = time_by_cause(play.job, play.now, 160, saves={1: 40.0})
+    spent = time_by_cause(play.job, play.now, Pauses(saves={1: 40.0}))
     assert (spent["save"], spent["again"], spent["train"]) == pytest.approx((40, 10, 100), abs=2)
+
+
+@pytest.mark.parametrize("fault", ["hang", "crash"])
+@pytest.mark.parametrize("pause", ["none", "save", "standstill", "suspension"])
+def test_the_incident_and_the_goodput_give_one_figure_for_the_repeated_steps(fault: str, pause: str) -> None:
+    """Steps 2 to 101 take a second each, and ten are lost. The teardown and the final stop are slow."""
+    play = running().given(After(100.0), verified(1, 101))
+    pauses = Pauses()
+    if pause == "save":
+        pauses = Pauses(saves={1: 300.0})
+        play.given(After(300.0))
+    elif pause == "suspension":
+        play.given(Suspended(1, stopped=True), After(300.0), Suspended(1, stopped=False))
+    elif pause == "standstill":
+        play.given(After(300.0))
+
+    stands_since = play.now - 300.0 * (pause == "standstill")
+    if fault == "hang":
+        play.given(After(2.0), suspects(1, blind_s=2.0))
+        while play.job.incidents[0].suspicion:  # until the patience is over
+            play.given(After(play.job.due - play.now))
+    else:
+        play.given(ended("a", 1, killed(1, step=102)), heard("a", "failed", 1, step=101))
+    if pause == "standstill":
+        pauses = Pauses(Standstill(spans={1: Span(stands_since, play.now - 1.0)}))
+    play.given(After(4.0), heard("a", "idle", 1, step=101))
+    goes_on(play, 2, 91).given(After(50.0), asks("stop"), After(6.0), heard("a", "idle", 2, step=141, stopped_at=141))
+
+    assert play.job.state == "STOPPED"
+    (incident,) = history_view(play.job, pauses=pauses)["incidents"]
+    spent = live_view(play.job, play.now, LiveReports(standstill=pauses.standstill, save_seconds=pauses.saves))["spent"]
+    assert spent["again"] == incident["cost"]["repeated_s"] == pytest.approx(10.0, abs=0.01)
+    assert spent["train"] == pytest.approx(90.0 + 50.0, abs=0.1)
+
+
+def test_steps_that_a_stop_without_a_save_has_lost_are_repeated_too() -> None:
+    play = running().given(
+        After(100.0), verified(1, 100), asks("stop_now"), After(4.0), heard("a", "idle", 1, step=100)
+    )
+    goes_on(play.given(asks("resume"), heard("a", "idle", 1)), 2, 80).given(After(50.0))
+    spent = time_by_cause(play.job, play.now)
+    assert (spent["again"], spent["train"]) == pytest.approx((20.0, 130.0), abs=0.1)
 
 
 def test_an_attempt_that_only_lived_at_first_was_starting_until_its_first_step() -> None:
@@ -154,21 +198,21 @@ def test_an_attempt_that_only_lived_at_first_was_starting_until_its_first_step()
     play.given(heard("a", "running", 2), AttemptStarted(2, 0, None, None), After(20.0))
     assert play.job.reason == "attempt 2 is running; no step seen yet"
     play.given(AttemptStarted(2, 51, 50, None, resumed_tier="memory"), After(5.0))
-    spent = time_by_cause(play.job, play.now, 60)
+    spent = time_by_cause(play.job, play.now)
     assert spent["start"] >= 20.0
     assert "again" not in spent, "no step was lost"
 
 
 def test_the_time_in_which_a_job_hangs_is_no_training() -> None:
     play = running().given(verified(1, 50), After(20.0), suspects(1, blind_s=2.0), After(18.0))
-    spent = time_by_cause(play.job, play.now, 50)
+    spent = time_by_cause(play.job, play.now)
     assert spent["hang"] == pytest.approx(20.0, abs=0.1)
-    assert (goodput(play.job, play.now, 50) or 0) * sum(spent.values()) == pytest.approx(spent["train"], abs=0.1)
+    assert (goodput(play.job, play.now) or 0) * sum(spent.values()) == pytest.approx(spent["train"], abs=0.1)
     play.given(After(12.0))  # patience is over: it is acted on
     assert not play.job.incidents[0].suspicion
-    hung = time_by_cause(play.job, play.now, 50)["hang"]
+    hung = time_by_cause(play.job, play.now)["hang"]
     play.given(heard("a", "idle", 1, step=50), After(50.0))
-    assert time_by_cause(play.job, play.now, 50)["hang"] == hung == pytest.approx(32.0, abs=0.1)
+    assert time_by_cause(play.job, play.now)["hang"] == hung == pytest.approx(32.0, abs=0.1)
 
 
 def test_secondary_failures_are_not_shown_as_failed_ranks() -> None:
@@ -185,11 +229,11 @@ def test_secondary_failures_are_not_shown_as_failed_ranks() -> None:
 def test_the_time_between_a_jobs_end_and_its_resume_is_shown_separately() -> None:
     play = running().given(verified(1, 50), After(10.0), asks("stop_now"), heard("a", "idle", 1, step=50))
     assert play.job.has_ended
-    ended_after = sum(time_by_cause(play.job, play.now, 50).values())
+    ended_after = sum(time_by_cause(play.job, play.now).values())
     play.given(After(100.0))
-    assert sum(time_by_cause(play.job, play.now, 50).values()) == ended_after
+    assert sum(time_by_cause(play.job, play.now).values()) == ended_after
     play.given(asks("resume"), heard("a"), heard("a", "running", 2), After(5.0))
-    assert time_by_cause(play.job, play.now, 50)["over"] == pytest.approx(100.0, abs=0.1)
+    assert time_by_cause(play.job, play.now)["over"] == pytest.approx(100.0, abs=0.1)
 
 
 def test_live_and_history_views_are_small_plain_json_after_any_failure() -> None:

@@ -103,8 +103,7 @@ def _progress(jobs: list[JobRecord], now: float) -> Iterator[Metric]:
         no_progress.add_metric([job.id], overdue_view(job.state, now, standstill)["no_progress_s"] or 0.0)
         step.add_metric([job.id], job.state.best_step)
         attempt.add_metric([job.id], job.state.attempt)
-        # `completed=0` leaves out the ranks' live step, so only the steps in the job's state count.
-        share = goodput(job.state, now, completed=0, standstill=standstill, saves=job.chart_series.save_time.seconds)
+        share = goodput(job.state, now, job.views.pauses)
         if share is not None:
             goodput_ratio.add_metric([job.id], share)
         if steps := [checkpoint.step for checkpoint in list(job.state.checkpoints) if checkpoint.tier == "disk"]:

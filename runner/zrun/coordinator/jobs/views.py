@@ -17,6 +17,7 @@ from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.decisions.hang.timeouts import Limit
 from zrun.decisions.job.state import Job
+from zrun.decisions.views.attempt_time import Pauses
 from zrun.decisions.views.cache import ViewCache
 from zrun.decisions.views.nodes import LiveNode
 from zrun.decisions.views.ranks import NodeRows, motion
@@ -72,6 +73,10 @@ class JobViews:
     def steps_per_s(self) -> float | None:
         """The job's speed; None while it does not advance."""
         return current_speed(self._job, self.standstill_watch.latest, self.chart_series.speed_meter.steps_per_s)
+
+    @property
+    def pauses(self) -> Pauses:
+        return Pauses(self.standstill_watch.latest, self.chart_series.save_time.seconds)
 
     def look_for_standstill(self) -> None:
         """Pass the ranks' latest rows to `standstill_watch`, if a check is due. No row is unpacked."""
@@ -134,7 +139,7 @@ class JobViews:
     def history(self) -> JobHistory:
         from zrun.decisions.views.dashboard import history_view  # with NumPy, which only the dashboard needs
 
-        return self._with_timestamps(history_view(self._job, submitted_unix=self._submitted_unix))
+        return self._with_timestamps(history_view(self._job, submitted_unix=self._submitted_unix, pauses=self.pauses))
 
     def verdict(self) -> JobVerdict:
         nodes = self._nodes(self._clock.now()) if self._job.has_ended else {}
@@ -149,7 +154,7 @@ class JobViews:
         return self._with_timestamps(self._with_reported_values(view))
 
     def incident(self, number: int) -> IncidentDetail:
-        view = incident_view(self._job, number, submitted_unix=self._submitted_unix)
+        view = incident_view(self._job, number, submitted_unix=self._submitted_unix, pauses=self.pauses)
         view["at"] = self.wall_timestamps.get(self._job.incidents[number - 1].opened_at, view["at"])
         return view
 

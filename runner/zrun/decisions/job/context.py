@@ -48,6 +48,8 @@ class EventContext:
     def attribute_time(self, stage: Stage) -> None:
         """Add the time since `job.stage_since` to the total of `stage`, and start the next interval now."""
         self.job.in_stage[stage] = self.job.in_stage.get(stage, 0.0) + self.now - self.job.stage_since
+        if stage is Stage.RUNNING and self.job.latest_attempt is not None:
+            self.job.latest_attempt.running_s += self.now - self.job.stage_since
         self.job.stage_since = self.now
 
     def set_reason(self, reason: str) -> None:

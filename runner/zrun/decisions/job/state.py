@@ -207,6 +207,8 @@ class AttemptRecord(_AssignmentCache):
     started_at: float | None = None
     """When every rank had completed a step."""
     ended_at: float | None = None
+    running_s: float = 0.0
+    """Its part of the job's time in RUNNING, up to `Job.stage_since`. Only views use it."""
     first_step: int | None = None
     """0 if it counts as started without a step: the script has none, or is still loading."""
 

@@ -9,6 +9,7 @@ from typing import cast
 from zrun.core.states import FaultClass
 from zrun.decisions.job.recovery.saved_work import has_lost_work
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.incidents import WallClock, incident_summary
 from zrun.decisions.views.rank_exits import rank_exits_view
 from zrun.decisions.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumedFrom, SkippedCheckpoint
@@ -25,10 +26,11 @@ class ViewCache:
         self._attempts: dict[int, AttemptStatus] = {}
         self._incidents: dict[int, IncidentSummary] = {}
 
-    def incidents(self, job: Job, wall_clock: WallClock) -> list[IncidentSummary]:
+    def incidents(self, job: Job, wall_clock: WallClock, pauses: Pauses = NO_PAUSES) -> list[IncidentSummary]:
         listed = [incident for incident in job.incidents if not _was_healthy_pause(incident)]
         return [
-            self._incidents.get(incident.number) or self._incident(job, incident, wall_clock) for incident in listed
+            self._incidents.get(incident.number) or self._incident(job, incident, wall_clock, pauses)
+            for incident in listed
         ]
 
     def attempts(self, job: Job, now: float | None, wall_clock: WallClock) -> list[AttemptStatus]:
@@ -39,9 +41,9 @@ class ViewCache:
             for attempt in job.attempts
         ]
 
-    def _incident(self, job: Job, incident: Incident, wall_clock: WallClock) -> IncidentSummary:
+    def _incident(self, job: Job, incident: Incident, wall_clock: WallClock, pauses: Pauses) -> IncidentSummary:
         """Build an incident's view, and cache it if it can no longer change."""
-        view = incident_summary(job, incident, wall_clock)
+        view = incident_summary(job, incident, wall_clock, pauses)
         if _is_final(job, incident.attempt):
             self._incidents[incident.number] = view
         return view

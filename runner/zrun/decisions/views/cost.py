@@ -11,10 +11,11 @@ The time to repeat the lost steps is an estimate, and comes on top.
 """
 
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
+from zrun.decisions.views.attempt_time import Pauses, hung_by_attempt, repeated_s, training_s
 from zrun.decisions.views.schema import IncidentCost
 
 
-def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
+def incident_cost(job: Job, incident: Incident, pauses: Pauses) -> IncidentCost | None:
     """Return None for an incident that has not ended its attempt."""
     failed_attempt = job.find_attempt(incident.attempt)
     next_attempt = job.find_attempt(incident.attempt + 1)
@@ -28,6 +29,7 @@ def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
         next_attempt = None  # the job ended, and was resumed later
     setup_s, restore_s, first_step_s = _start_parts(next_attempt)
     waiting_s = None if next_attempt is None else incident.stood_s + next_attempt.ordered_at - failed_attempt.ended_at
+    hung = hung_by_attempt(job, failed_attempt.ended_at, pauses.standstill)
     return {
         "detection_s": rounded(incident.detected_s),
         "teardown_s": rounded(failed_attempt.ended_at - incident.opened_at - incident.stood_s),
@@ -35,7 +37,7 @@ def incident_cost(job: Job, incident: Incident) -> IncidentCost | None:
         "setup_s": rounded(setup_s),
         "restore_s": rounded(restore_s),
         "first_step_s": rounded(first_step_s),
-        "repeated_s": rounded(_repeated_s(incident, failed_attempt)),
+        "repeated_s": rounded(repeated_s(incident, failed_attempt, training_s(failed_attempt, hung, pauses.saves))),
     }
 
 
@@ -48,18 +50,6 @@ def _start_parts(attempt: AttemptRecord | None) -> tuple[float | None, float | N
     if setup_s < 0:  # `whole` is too short, because the job's clock stands still while no coordinator runs
         return None, attempt.restore_s, None
     return setup_s, attempt.restore_s, attempt.first_step_s
-
-
-def _repeated_s(incident: Incident, failed_attempt: AttemptRecord) -> float | None:
-    """Return the lost steps at the average pace of the attempt that made them."""
-    if not incident.steps_lost:
-        return incident.steps_lost  # 0, or None if it is unknown
-    steps = failed_attempt.highest_completed_step - (failed_attempt.first_step or 0)
-    # The pace is measured from the end of the first step, so it needs at least one more.
-    if failed_attempt.started_at is None or not failed_attempt.first_step or steps <= 0:
-        return None
-    trained_s = incident.opened_at - (incident.detected_s or 0.0) - failed_attempt.started_at
-    return incident.steps_lost * trained_s / steps if trained_s > 0 else None
 
 
 def rounded(seconds: float | None) -> float | None:

@@ -15,6 +15,7 @@ from zrun.core.diagnosis.failure import FailureKind
 from zrun.decisions.hang.wait_cause import Standings
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.cache import attempt_summary
 from zrun.decisions.views.checkpoints import checkpoints_view, common_snapshot_step
 from zrun.decisions.views.findings import findings_view
@@ -83,8 +84,8 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "step": reached_step(job, job_pace.step),
         "total_steps": reports.total_steps or None,
         "step_s": round(job_pace.step_s, 6) or None,
-        "goodput": goodput(job, now, job_pace.completed_step, reports.standstill, reports.save_seconds),
-        "spent": time_by_cause(job, now, job_pace.completed_step, reports.standstill, reports.save_seconds),
+        "goodput": goodput(job, now, Pauses(reports.standstill, reports.save_seconds)),
+        "spent": time_by_cause(job, now, Pauses(reports.standstill, reports.save_seconds)),
         **overdue_view(job, now, reports.standstill),
         "metrics": {name: _json_safe(value) for name, value in reports.metrics.items()},
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
@@ -107,7 +108,7 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
     }
 
 
-def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory:
+def history_view(job: Job, *, submitted_unix: float | None = None, pauses: Pauses = NO_PAUSES) -> JobHistory:
     """Return the job's history, oldest first. It changes only with the job's state."""
     wall_clock = wall_times(job, submitted_unix)
     return {
@@ -118,7 +119,9 @@ def history_view(job: Job, *, submitted_unix: float | None = None) -> JobHistory
         "restarts": restarts_view(job),
         "attempts": [attempt_summary(job, attempt, None, wall_clock) for attempt in job.attempts[-_MOST_ATTEMPTS:]],
         "attempts_total": len(job.attempts),
-        "incidents": [_truncate_incident(job, incident, wall_clock) for incident in job.incidents[-_MOST_INCIDENTS:]],
+        "incidents": [
+            _truncate_incident(job, incident, wall_clock, pauses) for incident in job.incidents[-_MOST_INCIDENTS:]
+        ],
         "incidents_total": len(job.incidents),
         "checkpoints": checkpoints_view(job, ()),
         "script_checkpoint": script_checkpoint(job),
@@ -208,8 +211,8 @@ def _json_safe(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def _truncate_incident(job: Job, incident: Incident, wall_clock: WallClock) -> TruncatedIncident:
-    summary = incident_summary(job, incident, wall_clock)
+def _truncate_incident(job: Job, incident: Incident, wall_clock: WallClock, pauses: Pauses) -> TruncatedIncident:
+    summary = incident_summary(job, incident, wall_clock, pauses)
     return {
         **summary,
         "ranks": summary["ranks"][:_MOST_RANKS],

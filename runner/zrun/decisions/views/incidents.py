@@ -23,6 +23,7 @@ from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import is_own_error
 from zrun.decisions.root_cause.excerpt import excerpt, excerpt_of_own_error
+from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses, is_unresolved
 from zrun.decisions.views.cause import describe_cause
 from zrun.decisions.views.cost import incident_cost, rounded
 from zrun.decisions.views.schema import IncidentDetail, IncidentEvidence, IncidentSummary
@@ -50,7 +51,9 @@ def _truncate(text: str) -> str:
     return f"{text[: LONGEST - _TAIL]} … [{len(text) - LONGEST} characters left out] … {text[-_TAIL:]}"
 
 
-def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentSummary:
+def incident_summary(
+    job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock, pauses: Pauses = NO_PAUSES
+) -> IncidentSummary:
     """Return one entry of the status object's `incidents`. Until there is a verdict, it describes the suspicion."""
     verdict = incident.verdict
     suspected = incident.suspected
@@ -122,7 +125,7 @@ def incident_summary(job: Job, incident: Incident, wall_clock: WallClock = no_wa
             "detected_s": rounded(incident.detected_s),
             "recovered_s": rounded(incident.recovered_s),
             "steps_lost": incident.steps_lost,
-            "cost": incident_cost(job, incident),
+            "cost": incident_cost(job, incident, pauses),
             "busy": suspected is not None and suspected.busy,
             "attempt": incident.attempt,
             "headline": incident.headline,
@@ -158,7 +161,9 @@ def _after_step(job: Job, failure: Failure) -> int | None:
     return failure.after_step or failure.completed_step
 
 
-def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock) -> IncidentDetail:
+def incident_detail(
+    job: Job, incident: Incident, wall_clock: WallClock = no_wall_clock, pauses: Pauses = NO_PAUSES
+) -> IncidentDetail:
     """Return the summary with all structured evidence. Its roll call says which ranks wait in which collective."""
     verdict = incident.verdict
     suspected = incident.suspected
@@ -182,7 +187,7 @@ def incident_detail(job: Job, incident: Incident, wall_clock: WallClock = no_wal
             "kind": kind,
         }
     )
-    return {"job": job.job, **incident_summary(job, incident, wall_clock), **evidence}
+    return {"job": job.job, **incident_summary(job, incident, wall_clock, pauses), **evidence}
 
 
 def hung_ranks(job: Job) -> frozenset[int]:
@@ -194,15 +199,6 @@ def hung_ranks(job: Job) -> frozenset[int]:
         return frozenset(() if incident.suspected.busy else incident.suspected.ranks)
     # A crash may have ended the attempt while a hang was suspected. The suspects are then not shown as hung.
     return frozenset(incident.suspected.ranks if incident.fault is FaultClass.HANG else ())
-
-
-def is_unresolved(job: Job, incident: Incident) -> bool:
-    """Return whether the incident is a suspicion that still stood when its attempt was cut short."""
-    attempt = job.find_attempt(incident.attempt) if incident.suspicion else None
-    if attempt is None or attempt.ended_at is None or attempt.outcome == "finished":
-        return False
-    # The same event has closed the incident and ended the attempt. A false alarm would have been closed earlier.
-    return incident.closed_at == attempt.ended_at
 
 
 def _path_views(incident: Incident) -> list[dict[str, Any]]:

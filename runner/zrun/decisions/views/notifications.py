@@ -14,6 +14,7 @@ from zrun.core.strings.formatting import truncate
 from zrun.decisions.job.state import AttemptRecord, FindingRecord, Incident, Job
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.account import describe_skipped, itemize_cost, without_cause
+from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.cost import incident_cost
 from zrun.decisions.views.incidents import incident_summary
 from zrun.decisions.views.losses import bad_losses_view
@@ -37,7 +38,7 @@ class Notification:
     facts: dict[str, Any] = field(default_factory=dict)
 
 
-def list_notifications(job: Job, now: float) -> Iterator[Notification]:
+def list_notifications(job: Job, now: float, pauses: Pauses = NO_PAUSES) -> Iterator[Notification]:
     """Yield notifications in chronological order. `now` is on the clock of the job's state machine."""
     timeline: list[tuple[float, Notification]] = []
     for incident in job.incidents:
@@ -50,7 +51,7 @@ def list_notifications(job: Job, now: float) -> Iterator[Notification]:
         timeline.append((record.at, _finding_notification(job, record)))
     for previous, attempt in pairwise(job.attempts):
         if attempt.started_at is not None and not _awaits_first_step(job, attempt):
-            timeline.append((attempt.started_at, _restart_notification(job, previous, attempt)))
+            timeline.append((attempt.started_at, _restart_notification(job, previous, attempt, pauses)))
     if job.has_ended and job.ended_at is not None:
         timeline.append((job.ended_at, _end_notification(job, job.ended_at)))
 
@@ -95,7 +96,7 @@ def _awaits_first_step(job: Job, attempt: AttemptRecord) -> bool:
     return not attempt.first_step and attempt.ended_at is None and job.best_step > 0
 
 
-def _restart_notification(job: Job, previous: AttemptRecord, attempt: AttemptRecord) -> Notification:
+def _restart_notification(job: Job, previous: AttemptRecord, attempt: AttemptRecord, pauses: Pauses) -> Notification:
     """Report a restart once training has resumed, so that the fault's cost is known."""
     step = attempt.resumed_step
     if step is None:
@@ -114,7 +115,7 @@ def _restart_notification(job: Job, previous: AttemptRecord, attempt: AttemptRec
         why = f" after {incident.headline}"
         recovered_s = incident.recovered_s
         facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
-        facts["cost"] = itemize_cost(incident_cost(job, incident)) or None
+        facts["cost"] = itemize_cost(incident_cost(job, incident, pauses)) or None
 
     skipped = "".join(
         f"; {describe_skipped(entry)}" for entry in attempt.quarantined if entry not in previous.quarantined

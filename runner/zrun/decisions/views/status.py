@@ -18,6 +18,7 @@ from zrun.decisions.job.recovery.appends import appended_twice
 from zrun.decisions.job.recovery.budgets import remaining_budgets
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import Job
+from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.cache import ViewCache
 from zrun.decisions.views.checkpoints import checkpoints_view, common_snapshot_step, saved_view
 from zrun.decisions.views.findings import findings_view
@@ -150,6 +151,7 @@ def _shared_keys(
     # `now` is None for the verdict, which must not change with each heartbeat or as time passes.
     live_rows = [] if now is None else rows
     until = job.ended_at if now is None else now
+    pauses = Pauses(standstill, saves)
 
     return {
         "job": job.job,
@@ -162,12 +164,12 @@ def _shared_keys(
         "total_steps": max((node.total_steps for node in nodes.values()), default=0) or None,
         # The slowest rank's last step.
         "step_s": round_finite(max((row.step_s for row in rows), default=0.0), 6) or None,
-        "goodput": None if until is None else goodput(job, until, _completed_step(live_rows), standstill, saves),
+        "goodput": None if until is None else goodput(job, until, pauses),
         "nodes": nodes_view(job, nodes, standstill.limit_s),
         "incident": fatal_incident(job),
         "hint": next_step(job),
         "attempts": _attempts(job, rows, now, wall_clock, past),
-        "incidents": past.incidents(job, wall_clock),
+        "incidents": past.incidents(job, wall_clock, pauses),
         "checkpoints": checkpoints_view(job, _node_snapshots(job, nodes)),
         "script_checkpoint": script_checkpoint(job),
         "saved": saved_view(job),
@@ -234,9 +236,11 @@ def risks_view(job: Job) -> list[RiskStatus]:
     return [{"code": risk.code, "what": risk.what, "hint": risk.hint} for risk in job.resume_risks]
 
 
-def incident_view(job: Job, number: int, *, submitted_unix: float | None = None) -> IncidentDetail:
+def incident_view(
+    job: Job, number: int, *, submitted_unix: float | None = None, pauses: Pauses = NO_PAUSES
+) -> IncidentDetail:
     """Return the contents of incident.json. Raises IndexError for a number that the job does not have."""
-    return incident_detail(job, job.incidents[number - 1], wall_times(job, submitted_unix))
+    return incident_detail(job, job.incidents[number - 1], wall_times(job, submitted_unix), pauses)
 
 
 def wall_times(job: Job, submitted_unix: float | None) -> WallClock:
