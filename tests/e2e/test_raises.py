@@ -92,6 +92,13 @@ def test_a_killed_ranks_peer_completes_its_files_as_under_torchrun(make_job, tmp
 
 
 @pytest.mark.long
+def test_a_rank_that_raises_at_its_peers_exit_completes_its_files(make_job):
+    job = make_job(str(SCRIPT.with_name("late_peer.py")), restart=ONCE)
+    assert job.run() == 100, job.story()
+    assert (job.folder / "summary").read_text() == "written"
+    assert gzip.decompress((job.folder / "log.gz").read_bytes()) == b"all of it"
+
+
 def test_a_retry_loop_ends_no_rank(make_job: MakeJob) -> None:
     job = make_job(f"{SCRIPT} retry", restart=ONCE)
     assert job.run() == 0, job.story()

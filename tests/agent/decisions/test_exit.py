@@ -59,6 +59,22 @@ def test_after_a_peers_kill_it_waits_for_the_exit_handlers_but_not_for_the_teard
     assert kills(play.say(beats(Flag.THREADS_JOINED | Flag.EXIT_HANDLERS_DONE))) == is_peer_killed
 
 
+@pytest.mark.parametrize(("raises_after_s", "awaits_teardown"), [(0.01, True), (0.5, True), (0.9, False)])
+def test_after_an_exception_only_a_rank_that_raised_at_its_peers_exit_loses_its_teardown(
+    raises_after_s, awaits_teardown
+):
+    """Rank 0 exits a second after its exception. Rank 1 has the same bug, or loses its connection to rank 0."""
+    play = raised()
+    began = play.now
+    play.say(ending(1, End.KILL, keep=True))
+    play.at(began + raises_after_s)
+    report = {"kind": RankEventKind.ERROR_REPORT, "final": True, "exception": "RuntimeError", "at": 1001.0}
+    play.say(e.RankEventRead(1, report))
+    play.at(began + 1.0)
+    assert not kills(play.say(exited(0, 1), beats(Flag.THREADS_JOINED))), "its exit handlers or files are unfinished"
+    assert kills(play.say(beats(Flag.THREADS_JOINED | Flag.EXIT_HANDLERS_DONE))) != awaits_teardown
+
+
 @pytest.mark.parametrize(
     ("worked_s", "wait_s"), [(0, IDLE_CLEANUP_S), (3, 3 + IDLE_CLEANUP_S), (60, LONGEST_CLEANUP_S)]
 )

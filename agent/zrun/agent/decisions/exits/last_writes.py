@@ -3,10 +3,10 @@
 A rank that has raised still has to run its exit handlers and finalizers, and a healthy rank may be in the middle of the
 script's own save. Either may also be stuck, so each wait has a limit.
 
-If a signal has killed one of the node's ranks, torchrun ends the others at once. zrun then waits for their exit
-handlers, but not for Python's teardown, which takes seconds once a framework is imported. A script that handles or
-ignores SIGTERM reaches its teardown under torchrun too, so zrun waits for that one. Any script may reach it under a
-launcher that reacts later, such as srun, so zrun also waits for a rank that still has a file open for writing.
+Once one of the node's ranks has died, torchrun ends the others at once. If a rank has raised only then, zrun waits
+for its exit handlers, but not for Python's teardown, which takes seconds once a framework is imported. A script that
+handles or ignores SIGTERM reaches its teardown under torchrun too, so zrun waits for that one. Any script may reach it
+under a launcher that reacts later, such as srun, so zrun also waits for a rank that still has a file open for writing.
 
 With gloo, a rank raises when its peer exits, and so may then enter a block (blocks.py). The kill leaves a moment for
 that.
@@ -64,10 +64,11 @@ def _is_after_fault(ending: Ending | None) -> bool:
 def exit_deadlines(state: NodeState) -> list[float]:
     """Return the time up to which each rank that has raised may exit by itself."""
     record = state.record
-    has_killed_rank = any(worker.signal and worker.raised_at is None for worker in record.workers.values())
     times = []
     for worker in record.living_workers:
-        if worker.raised_at is None or (has_killed_rank and Flag.EXIT_HANDLERS_DONE in worker.flags):
+        if worker.raised_at is None:
+            continue
+        if Flag.EXIT_HANDLERS_DONE in worker.flags and _follows_a_death(state, worker.raised_at):
             continue
         if worker.in_flight_error is None and worker.raised_at > record.block_watch.only_peers_since:
             continue  # it was spared only because it might have had a block
@@ -79,6 +80,18 @@ def exit_deadlines(state: NodeState) -> list[float]:
         save_limit = worker.raised_at + LONGEST_SAVE_S if worker.in_flight_error is None else math.inf
         times.append(max(worked_until, min(worker.wrote_at + IDLE_CLEANUP_S, save_limit)))
     return times
+
+
+def _follows_a_death(state: NodeState, raised_at: float) -> bool:
+    """Whether a rank of the node was killed, or had raised earlier and was exiting when this exception came."""
+    for peer in state.record.workers.values():
+        is_killed = peer.signal and peer.raised_at is None
+        has_raised_earlier = peer.raised_at is not None and peer.raised_at < raised_at
+        # A process closes its connections a moment before the agent learns of its exit.
+        was_exiting = peer.ended_at is not None and peer.ended_at < raised_at + PEER_ERROR_S
+        if is_killed or (has_raised_earlier and was_exiting):
+            return True
+    return False
 
 
 def is_in_tracked_save(worker: WorkerRecord, now: float) -> bool:
