@@ -16,6 +16,7 @@ from typing import Any, Final
 from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.restart.source_record import Sources
+from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.watch.rank.context import RankContext
 
@@ -48,6 +49,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
 
     edited = rank_sources.detect_edited_files()
     _edited[:] = edited
+    edits_of(rank).record_start(edited)
     if "code" not in rank.settings.allow_changed:
         for file in edited:
             FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)

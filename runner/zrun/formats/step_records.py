@@ -28,6 +28,8 @@ class Part(StrEnum):
     """The parts of a step, with causes before their effects."""
 
     SAMPLES = "samples"
+    INPUTS = "inputs"
+    """The digests of a plain loop's batches, in the step after a save."""
     GENERATORS = "generators"
     """The states of the random generators."""
     RATES = "rates"

@@ -307,7 +307,8 @@ RESTART: Final = RestartBlock(
             "`on-failure` restarts the job after a fault. `auto` does too, unless the script has appended to data "
             "files and has taken no optimizer step, or several ranks raise the same error in the job's first step. "
             "The default is `on-failure` if you set `max_restarts`, `budgets`, "
-            "`rules` or `args`.",
+            "`rules` or `args`. With only the last two, zrun still makes no restart that "
+            "[would do damage](faults.md#when-a-restart-would-do-damage).",
         ),
         Field(
             "max_restarts",

@@ -94,6 +94,8 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """The user has resumed the job after it failed, so edits to its code are expected."""
     has_outside_ranks: bool = False
     """An earlier attempt's process group had ranks that belong to no node of this job."""
+    requested_attempt: int = 0
+    """The latest attempt that the user has requested, or 0 if unknown. All later ones are automatic restarts."""
     late_error: tuple[int, int] | None = None
     """An attempt and a step. If the script has saved its weights there, this attempt must not start over."""
 

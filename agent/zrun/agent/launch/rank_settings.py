@@ -56,6 +56,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         limited_fields=limited_entries(spec),
         secrets=list(spec.secrets),
         has_outside_ranks=plan.has_outside_ranks,
+        requested_attempt=plan.requested_attempt,
         late_error=list(plan.late_error or ()),
     )
 

@@ -5,6 +5,8 @@ trains. The guess can be wrong in two ways:
 
 - zrun has continued an old run, but the training has other settings or another output folder.
 - zrun has started a new run, but an old run has left this very training unfinished.
+
+The same comparison shows whether an automatic restart runs files that were edited for another training.
 """
 
 import functools
@@ -21,6 +23,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
 from zrun.restart.resume import call_matching, settings, unfinished_runs
 from zrun.restart.resume.call_matching import Call, TrainingRecord
+from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.results import end_job
 from zrun.watch.rank.context import RankContext
 
@@ -43,8 +46,8 @@ class RunCheck:
         """Check the output folder, and remember the earlier settings for `compare_settings`."""
         self._earlier_settings = interrupted.settings
         before = interrupted.call
-        if self._auto_resume_marker and not call_matching.is_same_folder(call, before, time.time()):
-            self._refuse(self._auto_resume_marker, f"the output folder was {before.directory}, not {call.directory}")
+        if not call_matching.is_same_folder(call, before, time.time()):
+            self._end_if_unintended(f"the output folder was {before.directory}, not {call.directory}")
 
     def compare_settings(self, now: Mapping[str, str], warning: str) -> None:
         """Warn if the settings differ from those of the interrupted training.
@@ -54,10 +57,16 @@ class RunCheck:
         """
         if not (edits := settings.differences(self._earlier_settings, now)):
             return
-        if self._auto_resume_marker:
-            self._refuse(self._auto_resume_marker, edits)
+        self._end_if_unintended(edits)
         if warning:
             self._rank.warn(f"{warning}: {edits}")
+
+    def _end_if_unintended(self, difference: str) -> None:
+        """End the job if it is zrun, and not the user, that has continued this training with the difference."""
+        if self._auto_resume_marker:
+            self._refuse(self._auto_resume_marker, difference)
+        if edits_of(self._rank).unaccepted():
+            edits_of(self._rank).end_job(difference)
 
     def _refuse(self, marker_file: Path, edits: str) -> NoReturn:
         """Fail the run, so that the same command starts a new one."""

@@ -13,6 +13,7 @@ the files that the ranks write between two steps.
     resumption/                 decides whether the script has then resumed
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
     extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py
+    foreign_files.py            keeps a restart with edited files from replacing another training's model
     overwrites.py               warns of a save in place, and reports a file that a fault has destroyed in one
     repeated_training.py        ends a restart that would train again after an error in the script's last lines
     rescue_saves.py             keeps the checkpoint that a save in the script's cleanup replaces

@@ -9,6 +9,8 @@ which turns an error of zrun's into a warning, and `tracker.paused()`, which kee
 reported.
 """
 
+import os
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +27,7 @@ from zrun.restart.script_saves import held_files, own_errors, refused_classes, r
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
+from zrun.restart.script_saves.foreign_files import ForeignFiles
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.resume import Reload
 from zrun.watch.errors import failed_writes
@@ -131,6 +134,19 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
         with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
             if (event := event_of(name, args)) is not None:
                 tracker.report(event)
+    elif name == "os.rename" or (name == "open" and args[2] & os.O_TRUNC):
+        report_under_session(partial(event_of, name, args))
+
+
+def report_under_session(describe: Callable[[], FileEvent | None]) -> None:
+    """A Session's script is not tracked, but a restart must not replace another training's model either."""
+    tracker = installed_tracker()
+    if tracker is None or tracker.is_paused or tracker.guard.disabled or tracker.rank.is_forked_child:
+        return
+    if training_of(tracker.rank).uses_session:
+        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
+            if (event := describe()) is not None:
+                tracker.rank.part(ForeignFiles).on_event(event)
 
 
 # What other code tells or asks the tracker

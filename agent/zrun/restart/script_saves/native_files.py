@@ -101,6 +101,7 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
 
     tracker = hooks.current()
     if tracker is None:
+        hooks.report_under_session(partial(_describe_write, value, file))
         return write()
     # The pause keeps the write's own file events from reporting this save a second time.
     with tracker.paused():
@@ -111,6 +112,11 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
             with tracker.guard:
                 _note_buffer(tracker, value, file)
         return result
+
+
+def _describe_write(value: object, file: object) -> FileEvent | None:
+    path = real_path(file) if isinstance(file, str | os.PathLike) else None
+    return None if path is None else FileEvent(Operation.WRITE, path, kind=file_types.kind_of_value(value, path))
 
 
 def _note_buffer(tracker: Tracker, value: object, buffer: io.BytesIO) -> None:

@@ -5,6 +5,7 @@ restart that does not resume from it. They share the ledger, from which later at
 """
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.restart.script_saves.file_events import FileEvent, list_own_folders
+from zrun.restart.script_saves.foreign_files import ForeignFiles
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.overwrites import OverwriteWarning
 from zrun.restart.script_saves.recording.backups import Backups
@@ -117,6 +119,7 @@ class Tracker:
         self.open_outputs = OpenOutputs(rank, ledger, self.appends)
         self.open_outputs.warn_of_rerun(self.entries)
         self.listeners: list[Callable[[FileEvent], object]] = [
+            rank.part(ForeignFiles).on_event,
             self.earlier_output_handler.on_event,
             self.appends.on_event,
             self._uncounted_saves.on_event,
@@ -194,7 +197,7 @@ class Tracker:
             self.recorder.unfinished_save_steps.discard(step)
             if self.is_tracking_thread:
                 with self.guard, self.paused():
-                    self.ledger.append("continued", step=step)
+                    self.ledger.append("continued", step=step, at=time.time())
 
     def step_counted(self, _step: int) -> None:
         """After the first step of this process, decide whether the script has resumed."""

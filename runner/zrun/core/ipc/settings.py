@@ -82,6 +82,8 @@ class RankSettings:
     """The job is one line of a shell script, so its seed comes from its id even if the script imports zrun."""
     has_outside_ranks: bool = False
     """An earlier attempt's process group had ranks that belong to no node of this job."""
+    requested_attempt: int = 0
+    """The latest attempt that the user has requested, or 0 if unknown. All later ones are automatic restarts."""
     late_error: list[int] = field(default_factory=list)
     """An attempt and a step, or empty. If the script has saved its weights there, this attempt must not start over."""
 

@@ -7,6 +7,7 @@ from zrun.core.diagnosis.risks import (
     ANOTHER_TRAINING,
     CHECKPOINT_DESTROYED,
     DIFFERING_PART,
+    EDITED_TRAINING,
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
     ONLY_REPORTED,
@@ -26,7 +27,10 @@ _FATAL = {
     ANOTHER_TRAINING: "the settings have changed",
     UNFINISHED_TRAINING: "its training has an unfinished run",
     TRAINING_REPEATED: "the restart would repeat the training",
+    EDITED_TRAINING: "the files have been edited for another training",
 }
+_OF_NO_RESUME = (ANOTHER_TRAINING, UNFINISHED_TRAINING, TRAINING_REPEATED, EDITED_TRAINING)
+"""These end the job in the place of a resume, so they are not listed among the risks of its resumes."""
 
 
 def handle_protection(context: EventContext, event: ProtectionReported) -> None:
@@ -46,9 +50,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     """
     job = context.job
     attempt = context.job.latest_attempt
-    # These end the job before it has resumed anything, so they are not listed among the risks of its resumes.
-    ends_before_resume = event.risk.code in (ANOTHER_TRAINING, UNFINISHED_TRAINING, TRAINING_REPEATED)
-    if not ends_before_resume and should_add(event.risk, job.resume_risks):
+    if event.risk.code not in _OF_NO_RESUME and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)
 
     if attempt is None or attempt.number != event.attempt:

@@ -1,0 +1,115 @@
+"""Ends an automatic restart with edited files before it replaces a *foreign* model file.
+
+A file is foreign if someone else has written it since the job began, as the next experiment does. zrun sees that from
+its time of modification: it is later than the job's start, and than the end of the job's own last write there.
+"""
+
+import os
+import stat
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from zrun.formats.script_saves.file_types import Holds, Kind, kind_of_name
+from zrun.formats.script_saves.kept_files import files_of
+from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves.save_replay import replay_saves
+from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.restart.verify.edits import STARTED, edits_of
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+_WROTE: Final = "wrote"
+"""A ledger event: the script writes the model file `path` outside of any save. None stands for all further files."""
+_MAX_RECORDED: Final = 100
+_MARGIN_S: Final = 2.0
+"""For the resolution of a file's time, and for the clocks of different nodes."""
+_PLAIN_EVENTS: Final = frozenset({"written", "moved", "removed", "resumed", "read"})
+"""Any other event about a file may mean that zrun itself has moved or copied it."""
+
+
+class ForeignFiles:
+    """Listens to the script's file operations, also under a Session."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
+        self._edits = edits_of(rank)
+        self._training = training_of(rank)
+        self._recorded: set[Path] = set()
+
+    def on_event(self, event: FileEvent) -> None:
+        if event.operation in (Operation.WRITE, Operation.MOVE) and event.kind is Kind.STATE:
+            self._before_write(event)
+        # A later deletion prunes the job's own saves, among which are some that native code has written unseen.
+        elif event.is_removal and not self._training.step and self._edits.unaccepted() and event.changes():
+            for path in files_of(event.path):
+                if kind_of_name(path) is Kind.STATE:
+                    self._end_if_foreign(path)
+
+    def _before_write(self, event: FileEvent) -> None:
+        path = event.target or event.path
+        # Trained tensors may go unrecognized in safetensors, as after the merge of an adapter.
+        is_other_data = event.state_parts == Holds(0) and path.suffix != ".safetensors"
+        if not is_other_data and self._edits.unaccepted():
+            self._end_if_foreign(path)
+
+        # The ledger has only the files of saves, and none under a Session.
+        if self._training.uses_session or not self._training.step:
+            self._record(path)
+
+    def _end_if_foreign(self, path: Path) -> None:
+        if self._is_foreign(path):
+            self._edits.end_job(f"the script was about to replace {path}, which someone else has written meanwhile")
+
+    def _record(self, path: Path) -> None:
+        if path in self._recorded or len(self._recorded) > _MAX_RECORDED or not is_the_scripts(str(path)):
+            return
+        self._recorded.add(path)
+        self._edits.record(_WROTE, path=str(path) if len(self._recorded) <= _MAX_RECORDED else None)
+
+    def _is_foreign(self, path: Path) -> bool:
+        try:
+            status = path.lstat()
+            # zrun does not see who makes a link.
+            if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1 or not is_the_scripts(str(path)):
+                return False
+            own_until = find_end_of_own_writes(self._edits.read_ledger(), path, self._rank.world_size)
+            if own_until is None or status.st_mtime <= own_until + _MARGIN_S:
+                return False
+            return status.st_mtime - _measure_clock_lead(path.parent) > own_until + _MARGIN_S
+        except OSError:
+            return False
+
+
+def find_end_of_own_writes(entries: Sequence[Entry], path: Path, world_size: int) -> float | None:
+    """Return the Unix time after which this job has not written `path`, or None if the ledger does not tell."""
+    trained_ranks = {entry["rank"] for entry in entries if entry["event"] in ("stepped", "session")}
+    if world_size > 1 and len(trained_ranks) < world_size:
+        return None  # another node may have a run directory of its own
+    if any(entry["event"] == _WROTE and entry["path"] is None for entry in entries):
+        return None
+
+    events = {entry["event"] for entry in entries if str(path) in (entry.get("path"), entry.get("target"))}
+    if not events:
+        first_attempt = min((entry["attempt"] for entry in entries), default=0)
+        # If an older release has begun the job, its record of the first attempts is incomplete.
+        starts = [entry["at"] for entry in entries if entry["event"] == STARTED and entry["attempt"] == first_attempt]
+        return min(starts, default=None)
+
+    save = next((save for save in replay_saves(entries) if path in save.files), None)
+    if save is None or not (save.finished and save.is_foreground and events <= _PLAIN_EVENTS):
+        return None
+    ends = [
+        entry.get("at")
+        for entry in entries
+        if entry["event"] == "continued" and (entry["attempt"], entry["step"]) == save.id
+    ]
+    return None if None in ends else max(filter(None, ends), default=None)
+
+
+def _measure_clock_lead(folder: Path) -> float:
+    """Return the seconds by which the clock of the folder's file server is ahead of this node's."""
+    with tempfile.TemporaryFile(dir=folder) as file:
+        return max(0.0, os.fstat(file.fileno()).st_mtime - time.time())
