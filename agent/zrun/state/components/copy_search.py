@@ -31,7 +31,7 @@ _MAX_ITEMS: Final = 1 << 16
 _NOT_ENTERED: Final = (nn.Module, Optimizer, DataLoader, Dataset)
 
 
-class Candidate(NamedTuple):
+class HeldTensor(NamedTuple):
     """A floating-point tensor of the optimizer that has as many elements as some weight."""
 
     path: str
@@ -41,7 +41,7 @@ class Candidate(NamedTuple):
     """This rank's part of it."""
 
 
-class Match(NamedTuple):
+class WeightMatch(NamedTuple):
     weight: torch.Tensor
     is_certain: bool
     """False if the values prove nothing. A buffer of zeros equals every bias that begins at zero."""
@@ -63,11 +63,11 @@ class CopySearch:
 
     def __init__(self, optimizer: Any, weights: Sequence[torch.Tensor]) -> None:
         optimizers = with_nested({"": optimizer})
-        self._holders = {name: local_optimizer(one) for name, one in optimizers.items()}
+        self._holders = {name: local_optimizer(holder) for name, holder in optimizers.items()}
         self._weight_ids = set(map(id, weights))
         self._weights: list[tuple[torch.Tensor, torch.Tensor]] = []
         """Each readable weight with its `plain_part`: the optimizer's own in its order, and then the others."""
-        self.candidates: list[Candidate] = []
+        self.candidates: list[HeldTensor] = []
 
         # An ordinary optimizer holds no tensors besides its parameters and its `state`.
         if held := list(self._held_tensors()):
@@ -114,7 +114,7 @@ class CopySearch:
         groups = (group for holder in self._holders.values() for group in getattr(holder, "param_groups", ()))
         return [[member for member in group["params"] if id(member) in self._weight_ids] for group in groups]
 
-    def _select(self, held: list[tuple[str, str, torch.Tensor]], groups: list[list[torch.Tensor]]) -> list[Candidate]:
+    def _select(self, held: list[tuple[str, str, torch.Tensor]], groups: list[list[torch.Tensor]]) -> list[HeldTensor]:
         """Return the tensors that may be copies, each once. One that concatenates several weights is split."""
         sizes = {id(weight): local.numel() for weight, local in self._weights}
         single_sizes = set(sizes.values())
@@ -124,22 +124,22 @@ class CopySearch:
         ]
 
         weight_storages = {local.untyped_storage().data_ptr() for _, local in self._weights}
-        candidates: dict[object, Candidate] = {}
+        candidates: dict[object, HeldTensor] = {}
         for path, attribute, tensor in held:
             local = plain_part(tensor)
             if local is None or local.untyped_storage().data_ptr() in weight_storages:
                 continue
             if local.numel() in single_sizes:
-                candidates.setdefault(location_of(local), Candidate(path, attribute, tensor, local))
+                candidates.setdefault(location_of(local), HeldTensor(path, attribute, tensor, local))
             elif local.dim() == 1:
                 parts = next((parts for parts in concatenations if sum(parts) == local.numel()), None)
                 for position, part in enumerate(local.split(parts) if parts else ()):
-                    candidates.setdefault(location_of(part), Candidate(f"{path}.{position}", attribute, part, part))
+                    candidates.setdefault(location_of(part), HeldTensor(f"{path}.{position}", attribute, part, part))
         return list(candidates.values())
 
     # Comparing them with the weights
 
-    def match(self, candidates: Sequence[Candidate]) -> dict[str, Match]:
+    def match(self, candidates: Sequence[HeldTensor]) -> dict[str, WeightMatch]:
         """Return, by path, the weight that each candidate equals, if there is one."""
         if not candidates:
             return {}
@@ -152,7 +152,7 @@ class CopySearch:
 
         matches = {}
         previous_index: dict[str, int] = {}
-        for candidate, values in zip(candidates, sample([one.local for one in candidates]), strict=True):
+        for candidate, values in zip(candidates, sample([held.local for held in candidates]), strict=True):
             local = candidate.local
             indices = [
                 index
@@ -167,15 +167,19 @@ class CopySearch:
                 index = next((index for index in equal if index > after), equal[0])
                 previous_index[candidate.attribute] = index
                 is_certain = bool(((values != 0) & (values != 1)).any())
-                matches[candidate.path] = Match(self._weights[index][0], is_certain)
+                matches[candidate.path] = WeightMatch(self._weights[index][0], is_certain)
         return _with_evidence_of_attributes(candidates, matches)
 
 
-def _with_evidence_of_attributes(candidates: Sequence[Candidate], matches: dict[str, Match]) -> dict[str, Match]:
+def _with_evidence_of_attributes(
+    candidates: Sequence[HeldTensor], matches: dict[str, WeightMatch]
+) -> dict[str, WeightMatch]:
     """Make all matches of an attribute certain if one is, and if each of its tensors has a match."""
-    mixed = {one.attribute for one in candidates if one.path not in matches}
-    proven = {one.attribute for one in candidates if one.attribute not in mixed and matches[one.path].is_certain}
-    return matches | {one.path: Match(matches[one.path].weight, True) for one in candidates if one.attribute in proven}
+    mixed = {held.attribute for held in candidates if held.path not in matches}
+    proven = {held.attribute for held in candidates if held.attribute not in mixed and matches[held.path].is_certain}
+    return matches | {
+        held.path: WeightMatch(matches[held.path].weight, True) for held in candidates if held.attribute in proven
+    }
 
 
 def sample(tensors: Sequence[torch.Tensor]) -> torch.Tensor:

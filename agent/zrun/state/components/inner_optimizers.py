@@ -48,7 +48,9 @@ def _reconnect_groups(optimizer: Optimizer, old_groups: list[dict[str, Any]], ex
 def _shard_state(optimizer: Optimizer) -> None:
     """Shard the state of a DTensor, which was read whole because a new optimizer has no tensor to show its layout."""
     for parameter, state in optimizer.state.items():
-        for key, whole in state.items() if is_sharded(parameter) and parameter.dim() else ():
+        if not is_sharded(parameter) or not parameter.dim():
+            continue
+        for key, whole in state.items():
             if isinstance(whole, torch.Tensor) and not is_sharded(whole) and whole.shape == parameter.shape:
                 state[key] = torch.empty_like(parameter.detach(), dtype=whole.dtype)
                 shard = make_shard(key, state[key], Replication.OWN)

@@ -40,7 +40,7 @@ from zrun.state.components.module_extras import ModuleExtras
 from zrun.state.components.optimizer import get_class_name, get_groups
 from zrun.state.components.optimizer_set import OptimizerSet
 from zrun.state.components.rng import RngState
-from zrun.state.components.weight_copies import WeightCopies, Weights
+from zrun.state.components.weight_copies import ModelWeights, WeightCopies
 from zrun.state.tensors import placement
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, encode, flatten_into
@@ -210,8 +210,8 @@ class TrainState:
         parameters = self.parameters()
         return OptimizerSet(self.optimizers, self._indexes, parameters, self._engines, self._initial_groups, copy_ids)
 
-    def _weights(self) -> Weights:
-        return Weights(self.parameters(), self._engines.partitions_by_tensor_id)
+    def _weights(self) -> ModelWeights:
+        return ModelWeights(self.parameters(), self._engines.partitions_by_tensor_id)
 
     # Saving
 

@@ -23,7 +23,7 @@ import torch
 from zrun.core.guard import Guard
 from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint.manifest import without_rank
-from zrun.state.components.copy_search import Candidate, CopySearch, Match, location_of, plain_part, sample
+from zrun.state.components.copy_search import CopySearch, HeldTensor, WeightMatch, location_of, plain_part, sample
 from zrun.state.components.merged_values import sha
 from zrun.state.tensors.reader import CheckpointReader
 from zrun.watch.objects.digests import is_dense
@@ -38,7 +38,7 @@ _FIRST_LOOKS: Final = 8
 
 
 @dataclass
-class Weights:
+class ModelWeights:
     """The models' `parameters` by full name, and the flat `partitions` of their engines by the tensor's id."""
 
     parameters: Mapping[str, torch.Tensor]
@@ -61,17 +61,17 @@ class Weights:
 class WeightCopies:
     """The copies of one optimizer and of those nested in it. Create it before a load changes the weights."""
 
-    def __init__(self, optimizer: Any, weights: Weights) -> None:
+    def __init__(self, optimizer: Any, weights: ModelWeights) -> None:
         self._optimizer = optimizer
-        self._matches: dict[str, Match] = {}
+        self._matches: dict[str, WeightMatch] = {}
         """By path. A match that is certain stays."""
         self._looks = 0
         self._initial_paths = {candidate.path for candidate in self._look(weights)}
         """Only these exist when a restarted script loads."""
-        self._filled: list[Candidate] = []
+        self._filled: list[HeldTensor] = []
         self._late_attributes: list[str] = []
 
-    def _look(self, weights: Weights) -> list[Candidate]:
+    def _look(self, weights: ModelWeights) -> list[HeldTensor]:
         """Return the optimizer's current tensors, which it may have replaced, and look for new matches among them."""
         search = CopySearch(self._optimizer, weights.tensors)
         self._looks += 1
@@ -79,23 +79,23 @@ class WeightCopies:
             self._matches |= search.match(list(filter(self._is_open, search.candidates)))
         return search.candidates
 
-    def _is_open(self, candidate: Candidate) -> bool:
+    def _is_open(self, candidate: HeldTensor) -> bool:
         """Whether another comparison could show that it is a copy."""
         if candidate.path in self._matches:
             return not self._is_copy(candidate)
         # Among many single numbers, one may come to equal a weight by chance.
         return self._looks == 1 or candidate.local.numel() > 1
 
-    def _is_copy(self, candidate: Candidate) -> bool:
+    def _is_copy(self, candidate: HeldTensor) -> bool:
         return candidate.path in self._matches and self._matches[candidate.path].is_certain
 
-    def tensors(self, weights: Weights) -> list[torch.Tensor]:
+    def tensors(self, weights: ModelWeights) -> list[torch.Tensor]:
         """Return the tensors that a save takes for copies, or will once their values prove it. Waits for no device."""
         paths = self._initial_paths & self._matches.keys()
         candidates = CopySearch(self._optimizer, weights.tensors).candidates if paths else []
         return [candidate.tensor for candidate in candidates if candidate.path in paths]
 
-    def _shards_of(self, name: str, candidate: Candidate, weights: Weights) -> list[Shard]:
+    def _shards_of(self, name: str, candidate: HeldTensor, weights: ModelWeights) -> list[Shard]:
         """Place a copy like its weight, so that it loads on any number of ranks."""
         key = f"{PREFIX}{name}/{candidate.path}"
         weight = self._matches[candidate.path].weight if candidate.path in self._matches else None
@@ -112,7 +112,7 @@ class WeightCopies:
 
     # Saving
 
-    def save(self, name: str, weights: Weights, shards: list[Shard], values: dict[str, Any]) -> None:
+    def save(self, name: str, weights: ModelWeights, shards: list[Shard], values: dict[str, Any]) -> None:
         """Add the copies that `shards` does not have yet, as from the optimizer's own state_dict()."""
         candidates = self._look(weights)
         if not candidates:
@@ -131,12 +131,12 @@ class WeightCopies:
 
     # Loading
 
-    def before_load(self, weights: Weights) -> None:
+    def before_load(self, weights: ModelWeights) -> None:
         """Find the copies that the script has made since, while the weights still have their values."""
         self._initial_paths |= {candidate.path for candidate in self._look(weights)}
 
     def load(
-        self, name: str, weights: Weights, source: CheckpointReader, *, is_skipped: bool, restored: Collection[int]
+        self, name: str, weights: ModelWeights, source: CheckpointReader, *, is_skipped: bool, restored: Collection[int]
     ) -> None:
         """Call it after the weights are loaded, and before the optimizer's own state, which may have the copies too.
 
@@ -160,12 +160,12 @@ class WeightCopies:
                 self._fill(candidate)
         source.finish()
 
-    def _fill(self, candidate: Candidate) -> None:
+    def _fill(self, candidate: HeldTensor) -> None:
         weight = self._weight_of(candidate)
         candidate.local.view(weight.shape).copy_(weight)
         self._filled.append(candidate)
 
-    def _weight_of(self, candidate: Candidate) -> torch.Tensor:
+    def _weight_of(self, candidate: HeldTensor) -> torch.Tensor:
         local = plain_part(self._matches[candidate.path].weight)
         assert local is not None, "it was compared"
         return local
@@ -176,8 +176,8 @@ class WeightCopies:
         self._filled = []
         warnings = []
         # The optimizer's own load_state_dict() may have overwritten them since.
-        if filled and torch.equal(sample([one.local for one in filled]), sample(list(map(self._weight_of, filled)))):
-            listed = _name_all(name, [one.attribute for one in filled])
+        if filled and torch.equal(sample([copy.local for copy in filled]), sample(list(map(self._weight_of, filled)))):
+            listed = _name_all(name, [copy.attribute for copy in filled])
             warnings.append(
                 f"the checkpoint has no usable copies of the weights for {listed}, so zrun has filled them from the "
                 "restored weights; any extra precision is lost"
@@ -191,13 +191,13 @@ class WeightCopies:
 
     # A load by a framework
 
-    def sample_copies(self, weights: Weights) -> dict[str, list[float]]:
+    def sample_copies(self, weights: ModelWeights) -> dict[str, list[float]]:
         """Return some values of each copy, by path."""
         copies = list(filter(self._is_copy, CopySearch(self._optimizer, weights.tensors).candidates))
         rows = sample([copy.local for copy in copies]).tolist()
         return {copy.path: row for copy, row in zip(copies, rows, strict=True)}
 
-    def fill_stale(self, weights: Weights, samples_before: Mapping[str, list[float]]) -> list[str]:
+    def fill_stale(self, weights: ModelWeights, samples_before: Mapping[str, list[float]]) -> list[str]:
         """Fill the copies that a load has left as they were, if it has changed their weights. Return the warnings."""
         unchanged = {path for path, row in self.sample_copies(weights).items() if row == samples_before.get(path)}
         search = CopySearch(self._optimizer, weights.tensors)
@@ -225,11 +225,15 @@ class WeightCopies:
 @contextmanager
 def following_load(rank: RankContext, model: torch.nn.Module, optimizers: Sequence[Any]) -> Iterator[None]:
     """Keep the master weights of existing optimizers in step, while a restarted framework loads its own checkpoint."""
+    if rank.attempt == 1:
+        yield
+        return
+
     guard = Guard("the check of the optimizer's copies of the weights", rank.warn)
     followed = []
     with guard:
-        for optimizer in optimizers if rank.attempt > 1 else ():
-            weights = Weights(dict(model.named_parameters()), {})
+        for optimizer in optimizers:
+            weights = ModelWeights(dict(model.named_parameters()), {})
             copies = WeightCopies(optimizer, weights)
             followed.append((copies, weights, copies.sample_copies(weights)))
     yield

@@ -111,7 +111,8 @@ class Limits:
 
     def record_completed_pause(self, phase: Phase, own: str, seconds: float, *, was_idle: bool) -> None:
         """Record a stall that has ended by itself in this phase, whether or not it was suspected."""
-        for prefix in (_PAUSE_PREFIX, _IDLE_PAUSE_PREFIX) if was_idle else (_PAUSE_PREFIX,):
+        prefixes = (_PAUSE_PREFIX, _IDLE_PAUSE_PREFIX) if was_idle else (_PAUSE_PREFIX,)
+        for prefix in prefixes:
             name = prefix + _key(phase, own)
             self._phases[name] = max(self._phases.get(name, 0.0), seconds)
 
