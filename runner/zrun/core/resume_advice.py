@@ -62,6 +62,17 @@ def spell_restart_args(arguments: str, *, is_command: bool) -> str:
     return prefix + shlex.quote(arguments)
 
 
+def advise_on_older_load(*, has_restart_args: bool, is_command: bool) -> str:
+    """Say what makes a script load its newest save, if it has loaded an older one."""
+    restart_args = "--restart-args" if is_command else "restart.args"
+    if has_restart_args:
+        return f"Check that {restart_args} makes the script load its newest checkpoint."
+    return (
+        "If a setting names that checkpoint, have the script look for its newest one, or pass {checkpoint} in "
+        f"{restart_args}; see docs/reference/other-scripts.md."
+    )
+
+
 def advise_on_unused_save(example: str, setting: str, *, has_restart_args: bool, is_command: bool) -> str:
     """Say what makes a script resume from its save.
 

@@ -12,7 +12,7 @@ class ResumeKind(StrEnum):
 
 
 class Obstacle(StrEnum):
-    """Why a job would begin at step 1."""
+    """Why a job would begin at step 1, or at a step that zrun cannot promise."""
 
     NOT_SAVED_YET = "not-saved-yet"
     NO_CHECKPOINT = "no-checkpoint"
@@ -23,6 +23,8 @@ class Obstacle(StrEnum):
     """The script has a checkpoint, and may load it by itself. zrun cannot make it do so."""
     IGNORED = "ignored"
     """The last restart did not read the script's checkpoint."""
+    OLDER = "older"
+    """The last restart loaded an older checkpoint than the script's newest, so the job may go back that far again."""
     NOT_ACCEPTED = "not-accepted"
     """The script trains with none of zrun's values for its resume option, so the job fails and keeps the checkpoint."""
     DESTROYED = "destroyed"

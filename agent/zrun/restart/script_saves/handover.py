@@ -68,13 +68,13 @@ class Handover:
     # The earlier attempts' saves
 
     @cached_property
-    def _saves(self) -> list[saves.Save]:
+    def earlier_saves(self) -> list[saves.Save]:
         return replay_saves(self._entries)
 
     @cached_property
     def newest(self) -> Checkpoint | None:
         """The newest complete checkpoint of the earlier attempts."""
-        return reads.read_or_fail_attempt("the script's checkpoint", lambda: latest.newest_complete(self._saves))
+        return reads.read_or_fail_attempt("the script's checkpoint", lambda: latest.newest_complete(self.earlier_saves))
 
     def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
         """Return whether all nodes see the same ledger of that attempt, and the same `path`.
@@ -114,11 +114,11 @@ class Handover:
 
         Call before the script starts, which may take the newest name for the newest complete checkpoint.
         """
-        if self._is_left_to_others() or not self._saves:
+        if self._is_left_to_others() or not self.earlier_saves:
             return
 
-        save = self._saves[-1]
-        defect = cut_off_saves.find_defect(save, self._saves)
+        save = self.earlier_saves[-1]
+        defect = cut_off_saves.find_defect(save, self.earlier_saves)
         if not defect:
             return
 
@@ -128,7 +128,7 @@ class Handover:
             return
 
         # If the save has a complete checkpoint, and only further files were cut off, that checkpoint stays.
-        cut_off_part = cut_off_saves.without_whole_checkpoint(save, self._saves)
+        cut_off_part = cut_off_saves.without_whole_checkpoint(save, self.earlier_saves)
         if moved := cut_off_saves.set_aside(cut_off_part, self.backup_dir):
             self._rank.warn(
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"
@@ -136,14 +136,14 @@ class Handover:
 
     def report_destroyed_files(self) -> list[Path]:
         """Report and return the files that the last save was overwriting when it was cut off."""
-        if self._is_left_to_others() or not self._saves:
+        if self._is_left_to_others() or not self.earlier_saves:
             return []
-        destroyed = overwrites.find_destroyed_files(self._saves[-1])
+        destroyed = overwrites.find_destroyed_files(self.earlier_saves[-1])
         if destroyed:
-            newest = latest.newest_complete(self._saves)
+            newest = latest.newest_complete(self.earlier_saves)
             self.has_lost_checkpoint = newest is None
             has_other = newest is not None and not newest.is_export
-            overwrites.report_destroyed(self._rank, self._saves[-1], destroyed[0], has_other=has_other)
+            overwrites.report_destroyed(self._rank, self.earlier_saves[-1], destroyed[0], has_other=has_other)
         return destroyed
 
     # The script's resume option
@@ -172,11 +172,11 @@ class Handover:
 
     def name_checkpoint_of(self, file: Path) -> Path:
         """Return the folder that stands for the checkpoint with this file, or the file if it is one by itself."""
-        save = next((save for save in reversed(self._saves) if file in save.state_files), None)
+        save = next((save for save in reversed(self.earlier_saves) if file in save.state_files), None)
         if save is None or self.uses_framework():
             return file
         with suppress(OSError):  # the script may have deleted the folder
-            names = names_of(narrow_to_checkpoint(save, self._saves), self._saves)
+            names = names_of(narrow_to_checkpoint(save, self.earlier_saves), self.earlier_saves)
             if names.path.is_dir() or names.file is not None:
                 return names.path
             return names.folder  # the save is split among files, in a folder that has other things too

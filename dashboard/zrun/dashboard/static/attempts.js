@@ -24,7 +24,8 @@ function Row({ one, open, toggle }) {
   const { job, now_s: time } = now.value;
   const incident = one.cause?.replace("incident ", "");
   const parts = (agreed) => Object.keys(one.resume_checks ?? {}).filter((part) => one.resume_checks[part] === agreed);
-  const checked = parts(false).length ? `, with different ${parts(false).join(" and ")}`
+  const checked = parts(false).includes("newest") ? ", not from its newest save"
+    : parts(false).length ? `, with different ${parts(false).join(" and ")}`
     : parts(true).length === 3 ? ", verified" : parts(true).length ? `, only ${parts(true).join(" and ")} verified` : "";
   const from = one.started_over ? "the beginning, without its checkpoint" : one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
     : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";

@@ -8,12 +8,14 @@ from zrun.cli.output.console import escape_control_characters, one_line
 from zrun.cli.output.incident_text import headline
 from zrun.cli.output.verdict_rows import LABEL_WIDTH, row, wrapped
 from zrun.core.batches.bad_samples import batches_among, samples_among
-from zrun.core.diagnosis.risks import CHECKPOINT_DESTROYED, NOT_RESUMED, TRAINING_FAULTS
+from zrun.core.diagnosis.risks import CHECKPOINT_DESTROYED, NOT_RESUMED, OLDER_CHECKPOINT, TRAINING_FAULTS
 from zrun.core.states import FINAL
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.account import is_notable, name_skipped
 from zrun.decisions.views.schema import AttemptSummary, BadLossStatus, JobVerdict, RiskStatus
 
+_LOSSES: Final = frozenset({CHECKPOINT_DESTROYED, OLDER_CHECKPOINT})
+"""The risks which say that saved work has been lost already."""
 _MAX_TRAINING_FAULTS: Final = 2
 
 
@@ -90,8 +92,8 @@ def _format_risks(status: JobVerdict) -> list[str]:
     training_faults = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
     risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
     lines = [row("training", f"may be wrong: {risk['what']}") for risk in training_faults[:_MAX_TRAINING_FAULTS]]
-    lines.extend(row("lost", risk["what"]) for risk in risks if risk["code"] == CHECKPOINT_DESTROYED)
-    risks = [risk for risk in risks if risk["code"] != CHECKPOINT_DESTROYED]
+    lines.extend(row("lost", risk["what"]) for risk in risks if risk["code"] in _LOSSES)
+    risks = [risk for risk in risks if risk["code"] not in _LOSSES]
     if lost := [attempt for attempt in status["attempts"] if attempt["lost_work"]]:
         lines.append(row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]  # the row above has said that

@@ -22,6 +22,8 @@ EDITED_TRAINING: Final = "edited-training"
 """Always ends the job: an automatic restart runs edited files, and has turned out to be another training."""
 NOT_RESUMED: Final = "checkpoint-not-resumed"
 """A restart trains without the checkpoint that it should have continued from."""
+OLDER_CHECKPOINT: Final = "checkpoint-not-newest"
+"""A restarted script has loaded an older checkpoint than its newest complete one."""
 CHECKPOINT_DESTROYED: Final = "checkpoint-destroyed"
 """A fault has cut off a save that was overwriting the script's only checkpoint."""
 OUTSIDE_RANKS: Final = "outside-ranks"
@@ -39,7 +41,10 @@ _NOT_IN_SESSION: Final = frozenset({"variable-not-saved", "counter-not-restored"
 ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS}
 """These end no job, even a strict one."""
 _PARTS: Final = ("weights", "optimizer", "data")
+NEWEST: Final = "newest"
+"""A key among a resume's checks. It is present, and False, only if the script has passed over its newest save."""
 DIFFERING_PART: Final = {
+    OLDER_CHECKPOINT: NEWEST,
     **dict.fromkeys(
         (OPTIMIZER_DIFFERS, LEARNING_RATE_DIFFERS, "optimizer-not-saved", "scheduler-not-saved"), "optimizer"
     ),
@@ -62,6 +67,8 @@ def describe_checks(checks: Mapping[str, bool | None], *, after_clean_stop: bool
     """
     if checks.get("weights") is False:
         return ", with different weights"
+    if checks.get(NEWEST) is False:  # the agreement with an outdated save would only reassure
+        return ", not from its newest save"
 
     verified = [part for part in _PARTS if checks.get(part) is True]
     different = [part for part in _PARTS if checks.get(part) is False]

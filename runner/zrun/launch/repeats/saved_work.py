@@ -44,7 +44,7 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
     if resume_point is None:
         return SavedWork.CERTAIN if script_checkpoint and script_checkpoint["use"] != "ignored" else SavedWork.NONE
     # With these obstacles the script has a checkpoint, but zrun cannot make it load that.
-    if resume_point["obstacle"] in {Obstacle.NO_KNOWN_WAY, Obstacle.NOT_ACCEPTED}:
+    if resume_point["obstacle"] in {Obstacle.NO_KNOWN_WAY, Obstacle.OLDER, Obstacle.NOT_ACCEPTED}:
         return SavedWork.IF_LOADED
     return SavedWork.CERTAIN if resume_point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
 

@@ -2,7 +2,7 @@
 
 There are three rules:
 
-    keep_earlier        an earlier attempt's log, and also its save unless this attempt has resumed
+    keep_earlier        an earlier attempt's log, and also its save unless this attempt has resumed from the newest
     keep_for_restore    a save that the set-up deletes, which moves back if zrun then restores its own state
     keep_last_healthy   the last save with a finite loss, while the loss is not finite
 """
@@ -63,7 +63,7 @@ class BackupRules:
             return
         # Only the files of a save have a `kind`, and the others are logs. A script that has resumed may replace or
         # prune its old saves, as it would without a restart.
-        if file.kind and self._resumption.has_resumed():
+        if file.kind and self._resumption.has_resumed() and not self._resumption.has_passed_over(file):
             return
         fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"
         self._backups.keep(path, file, root, fate, in_place=in_place)

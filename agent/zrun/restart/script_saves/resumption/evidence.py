@@ -122,6 +122,16 @@ class ResumeEvidence:
             return step
         return None
 
+    def furthest_read(self) -> tuple[SaveId, Path] | None:
+        """Return the save with the highest step among those that were read, with one of its files."""
+        reads = []
+        for entry in self._reads_of_attempt():
+            if "path" in entry:
+                path = Path(entry["path"])
+                attempt = self.checkpoints[path].attempt if path in self.checkpoints else self._rank.attempt
+                reads.append((history.save_of(entry) or SaveId(attempt, entry.get("saved_step", 0)), path))
+        return max(reads, key=lambda read: (read[0].step, read[0].attempt), default=None)
+
     def _reads_of_attempt(self) -> list[Entry]:
         return [entry for entry in self._entries_of_attempt() if entry["event"] in {"resumed", "read"}]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
 from zrun.formats.script_saves import history
-from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.history import SavedFile, SaveId
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.handover import Handover
@@ -20,6 +20,7 @@ from zrun.restart.script_saves.resumption import actions, events
 from zrun.restart.script_saves.resumption.events import DecisionPoint
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
 from zrun.restart.script_saves.resumption.machine import ResumeMachine
+from zrun.restart.script_saves.resumption.older_load import OlderLoad
 from zrun.restart.script_saves.resumption.states import LOADED, STEPPED, UNDECIDED, WARMING_UP
 from zrun.restart.verify.resume import Reload, Resume
 from zrun.restart.verify.verification import verifier_of
@@ -54,6 +55,7 @@ class Resumption:
         """Knows which checkpoint zrun has passed to the script, and whether there is another value to try."""
         self._evidence = evidence
         """Looks up reads and saves in the ledger."""
+        self._older_load = OlderLoad(rank, handover, evidence)
         self._output = output
         """Knows whether zrun has renamed the script's output folder."""
         self._training = training_of(rank)
@@ -99,6 +101,10 @@ class Resumption:
     def has_loaded_own(self) -> bool:
         """Return whether the script has loaded its checkpoint, as opposed to zrun restoring its own state."""
         return self.has_resumed() and not self._machine.is_restored_by_zrun
+
+    def has_passed_over(self, file: SavedFile) -> bool:
+        """Return whether the script has gone back to an older checkpoint than its newest, and than this file."""
+        return self.has_loaded_own() and self._older_load.has_passed_over(file)
 
     def awaits_load(self) -> bool:
         """Return whether an earlier attempt has left a checkpoint that the script has not read yet."""
@@ -315,9 +321,11 @@ class Resumption:
             case actions.StopWatching():
                 self._training.protection_reporter.is_due = True
                 self._verifier.stop_looking_for_resume()
-            # Reads with a reference need nothing here, because `find_resume` returns them to the verifier.
-            case actions.AcceptReads(has_reference=False):
-                self._continue_unchecked()
+            case actions.AcceptReads(has_reference):
+                if not has_reference:  # otherwise `find_resume` returns the reads to the verifier
+                    self._continue_unchecked()
+                if not self._machine.is_restored_by_zrun:
+                    self._older_load.report()
             case actions.VerifyNow(resume):
                 self._verifier.check_now(resume, comparable=self._training.in_training_thread())
 

@@ -181,6 +181,8 @@ def _newest_checkpoint(view: StatusView) -> list[str]:
         text = f"step {script_save['step']} (the script's own {script_save['path']})"
         if script_save["use"] == "ignored":
             text += ", but the last restart read no checkpoint"
+        elif script_save["use"] == "older":
+            text += ", but the last restart loaded an older checkpoint than the newest"
     elif newest:
         text = f"step {newest['step']} (on disk)"
 

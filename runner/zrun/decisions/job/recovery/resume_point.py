@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.diagnosis.risks import CHECKPOINT_DESTROYED
-from zrun.core.resume_advice import advise_on_unused_save
+from zrun.core.resume_advice import advise_on_older_load, advise_on_unused_save
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.decisions.job.recovery.outside_ranks import has_outside_ranks
 from zrun.decisions.job.recovery.script_saves import Use, has_loaded_since, use_of_script_save
@@ -186,6 +186,9 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
         advice = _SESSION_ADVICE if is_plain else ""
     elif use is Use.REFUSED:
         obstacle = Obstacle.NOT_ACCEPTED
+    elif use is Use.OLDER:
+        obstacle = Obstacle.OLDER
+        advice = advise_on_older_load(has_restart_args=bool(spec.restart.args), is_command=spec.torchrun is not None)
     elif save is not None and has_outside_ranks(job.attempts):
         obstacle = Obstacle.NO_KNOWN_WAY
         advice = "zrun passes it no checkpoint, because its process group has ranks outside this job."

@@ -104,4 +104,5 @@ def advise_grace(job: Job, attempt: AttemptRecord) -> str:
 
 def _may_resume_from_script_save(job: Job) -> bool:
     point = find_resume_point(job)
-    return point is not None and (point.source is ResumeKind.SCRIPT or point.obstacle is Obstacle.NO_KNOWN_WAY)
+    uncertain = {Obstacle.NO_KNOWN_WAY, Obstacle.OLDER}
+    return point is not None and (point.source is ResumeKind.SCRIPT or point.obstacle in uncertain)

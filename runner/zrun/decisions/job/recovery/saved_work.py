@@ -54,6 +54,8 @@ def describe_saves(job: Job) -> str:
     everything = f"all {attempt.highest_completed_step} steps" if attempt.highest_completed_step > 1 else "all steps"
     if point.obstacle is Obstacle.IGNORED:
         return f"{text}, but the last restart did not read its checkpoint, so the next one would repeat {everything}"
+    if point.obstacle is Obstacle.OLDER:
+        return f"{text}, but the last restart loaded an older checkpoint than the newest, and the next one may too"
     if point.obstacle is Obstacle.EXPORT:
         return f"{text}, but it holds no optimizer state, so a restart may repeat {everything}"
     # The latest attempt has neither written this save nor resumed from it, so their steps cannot be compared.

@@ -7,6 +7,7 @@ from dataclasses import replace
 from enum import StrEnum
 
 from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.diagnosis.risks import NEWEST
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.state import AttemptRecord, Job
@@ -23,6 +24,8 @@ class Use(StrEnum):
     """zrun knows no way to make the script load it. The script may do so by itself."""
     IGNORED = "ignored"
     """The last restart has trained from the beginning."""
+    OLDER = "older"
+    """The last restart has loaded an older save than the newest."""
     REFUSED = "refused"
     """The script has accepted none of zrun's values for its resume option."""
 
@@ -37,6 +40,8 @@ def use_of_script_save(job: Job, event: ScriptSaved) -> Use:
         failures = job.incidents[attempt.incident - 1].failures if attempt.incident is not None else []
         if any(failure.code in (ErrorCode.OPTION_EXHAUSTED, ErrorCode.CLASS_REFUSED) for failure in failures):
             return Use.REFUSED
+        if attempt.resume_checks.get(NEWEST) is False:
+            return Use.OLDER
         if has_loaded_since(attempt, event):
             return Use.LOADED
 
