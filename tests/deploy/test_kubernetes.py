@@ -22,7 +22,7 @@ from zrun.core.auth.tokens import read
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit
 from zrun.core.states import JobState, exit_code_of
-from zrun.render.job import dump_manifests
+from zrun.render.job import FINAL_CODES, dump_manifests
 from zrun.render.pods import ClusterConfig, build_pod
 from zrun.spec.job import JobSpec, Placement
 
@@ -225,6 +225,25 @@ def test_the_base_manifests_match_the_api_schemas() -> None:
     for one in made:
         check(one)
     assert {"Deployment", "Service", "NetworkPolicy", "PersistentVolumeClaim"} == {one["kind"] for one in made}
+
+
+def test_the_manuals_job_and_runtime_are_valid_and_have_the_same_policies() -> None:
+    (job,) = documents((ROOT / "deploy/job.yaml").read_text())
+    (runtime,) = documents((ROOT / "deploy/kubeflow-runtime.yaml").read_text())
+    check(job)
+    check(runtime)
+    del launched(job)["command"]
+    for key in ("podFailurePolicy", "template"):
+        assert jobs(runtime)[0]["template"]["spec"][key] == job["spec"][key]
+    _, preempted, ends = (rule.get("onExitCodes") for rule in job["spec"]["podFailurePolicy"]["rules"])
+    assert preempted["values"] == [Exit.PREEMPTED]
+    assert ends["operator"] == "NotIn"
+    assert set(ends["values"]).isdisjoint(FINAL_CODES)
+
+
+def test_the_template_for_openshift_leaves_the_user_and_group_open(rendered: Any) -> None:
+    (made,) = rendered("job", f"--pod-template={ROOT}/deploy/openshift/pod.yaml")
+    assert next(pods(made))["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
 
 
 def test_every_pod_is_locked_down(rendered: Any) -> None:

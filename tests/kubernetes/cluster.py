@@ -73,6 +73,23 @@ class Cluster:
         volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
         self.kubectl("create", "-f", "-", text=json.dumps(volume))
 
+    def add_local_claim(self, name):
+        """Create a claim and return its folder. Unlike a hostPath volume, a local one is subject to `fsGroup`."""
+        path = self.home / f"volume-{name}"
+        path.mkdir()
+        size = {"storage": "1Gi"}
+        common = {"accessModes": ["ReadWriteMany"], "storageClassName": name}
+        any_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+        place = {"local": {"path": str(path)}, "nodeAffinity": {"required": {"nodeSelectorTerms": [any_node]}}}
+        specs = {
+            "PersistentVolume": common | place | {"capacity": size},
+            "PersistentVolumeClaim": common | {"resources": {"requests": size}},
+        }
+        for kind, spec in specs.items():
+            manifest = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+            self.kubectl("create", "-f", "-", text=json.dumps(manifest))
+        return path
+
     def serve_dns(self, service):
         """dnsmasq stands in for CoreDNS, with no upstream server. It also serves the files in `hosts`."""
         (hosts := self.home / "hosts").mkdir()

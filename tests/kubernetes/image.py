@@ -1,11 +1,12 @@
 """The image `zrun:latest` of the test cluster, with the user and layout of deploy/Dockerfile.
 
-It holds only busybox and the test's script. The runtime mounts this Python and its packages read-only into every
+It holds only busybox and the tests' scripts. The runtime mounts this Python and its packages read-only into every
 container, because importing an image with torch takes minutes.
 """
 
 import hashlib
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -44,11 +45,15 @@ def write_root(root, tools):
         f"opt/zrun/lib/{PYTHON}/site-packages/mounts.pth": "\n".join(package_mounts()),
         "opt/zrun/bin/zrun": "#!/opt/zrun/bin/python\nfrom zrun.cli.main import main\nraise SystemExit(main())\n",
         "workspace/gated.py": (ROOT / "tests/clusters/gated.py").read_text(),
+        "workspace/train.py": (ROOT / "tests/kubernetes/trainer.py").read_text(),
     }
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
         (root / name).chmod(0o755)
+    os.chown(root / "workspace", 1000, 1000)
+    (root / "tmp").mkdir()
+    (root / "tmp").chmod(0o1777)
     (root / "bin").mkdir()
     busybox = shutil.copy(tools / "deb/bin/busybox", root / "bin")
     shutil.copy(shutil.which("install"), root / "bin")
