@@ -9,6 +9,20 @@ from pathlib import Path
 import pytest
 
 SCRIPT = Path(__file__).with_name("submitted.py")
+WAITING = """
+import sys, time
+from pathlib import Path
+
+import submitit
+
+
+def wait(rate):
+    Path(rate).touch()
+    time.sleep(600)
+
+
+print(submitit.AutoExecutor("logs", slurm_python="zrun python").submit(wait, sys.argv[1]).job_id)
+"""
 
 
 @pytest.mark.long
@@ -32,3 +46,20 @@ def test_the_job_ends_with_the_weights_of_torchrun(login):
     assert (folder / "faulted/model.safetensors").read_bytes() == (
         folder / "undisturbed/model.safetensors"
     ).read_bytes()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_a_new_job_does_not_continue_a_cancelled_one(login):
+    pytest.importorskip("submitit")
+    folder = login.folder
+    env = login.env | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{login.env['PATH']}"}
+    login.set_queue("UP")
+    for rate in ("0.01", "0.02"):
+        number = subprocess.check_output([sys.executable, "-c", WAITING, rate], cwd=folder, env=env, text=True).strip()
+        login.until("the function's start", (folder / rate).exists)
+        login.slurm.command("scancel", number)
+        login.drain()
+
+    assert "is of another submitit job" in (folder / f"logs/{number}_0_log.err").read_text()
+    assert len(list(folder.glob("runs/*/verdict.json"))) == 2

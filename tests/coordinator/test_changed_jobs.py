@@ -63,6 +63,7 @@ def test_a_resume_over_http_resends_the_job_to_agents_and_records_it(
     one.configs.clear()
     changed = kit.spec_to_dict(kit.spec(env={"LR": "2"}, workdir=str(tmp_path)))
     served.post("/api/jobs/toy/resume", {"options": {"spec": {"name": 7}}}, 422)
+    served.post("/api/jobs/toy/resume", {"options": {"moved": {"old": str(folder), "new": str(tmp_path)}}}, 422)
     served.post("/api/jobs/toy/resume", {"options": {"spec": changed}})
     start(one, kit, "toy-0001", attempt=2)
     assert one.configs["toy-0001"].spec["env"] == {"LR": "2"}

@@ -65,7 +65,7 @@ def register(job: str, name: str, folder: Path, *, coordinator: str = "", host: 
     except OSError as error:
         stdio.say(
             f"zrun: warning: {path} cannot be written ({error.strerror}), so `zrun status` and the other commands "
-            f"will not find {job}; set XDG_STATE_HOME to a writable directory"
+            f"find {job} only in ./runs or by its path; set XDG_STATE_HOME to a writable directory"
         )
 
 

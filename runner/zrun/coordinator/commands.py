@@ -68,6 +68,8 @@ class Commands:
             raise ConflictError(f"{job.id} is {job.state.state}", f"use `zrun restart {job.id}` to start a new attempt")
 
         _check_encodable(options or {})
+        if "moved" in (options or {}):
+            raise UsageError("a request cannot move a run", "launch the job in its new place")
         spec = _parse_spec(options["spec"]) if options and "spec" in options else job.spec
         if what == "resume":
             new_secrets = _validate_secrets(secrets or {}, spec)

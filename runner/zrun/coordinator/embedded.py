@@ -10,6 +10,7 @@ resume.json is the launching command's request to the coordinator. Its keys are 
 
     fresh        ignore existing checkpoints
     spec         the job's fields, if they have changed
+    moved        the `old` and `new` path of the folder with which the run has moved
     step         the step to roll back to
     relaunched   the run had no final verdict, so it seems to have been interrupted
     fenced       the name of a system, such as a scheduler, that has killed all of the job's earlier processes
@@ -27,6 +28,7 @@ from zrun.coordinator.commands import submit_job
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.lenient_json import read_json
+from zrun.core.moves import Move
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
 from zrun.decisions.events import Command, Submitted
@@ -37,6 +39,7 @@ from zrun.wire.order import Leave
 
 def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     """Register our environment, minus launcher variables and secrets, as the job's. Call before the replay."""
+    cluster.environments.own_folder = folder
     spec, _ = read_spec(folder)
     variables = env.snapshot()
     dropped: list[str] = []
@@ -75,10 +78,20 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
         return event_number
     job = next(iter(cluster.jobs.values()))
     options = read_json(path)
+    move = options.pop("moved", None)
+    if job.state.run_dir != str(folder.root):
+        options["moved"] = _find_move(job.state, folder, move)
     changed = "spec" in options and read_spec(folder, options["spec"])[0] != job.spec
     for command in launch_commands(job.state, options, changed=changed, just_finished=just_finished):
         event_number = cluster.emit(job.id, command)
     return event_number
+
+
+def _find_move(job: Job, folder: RunFolder, requested: dict[str, str] | None) -> dict[str, str]:
+    """Return the launch's move if it leads here, or else one that takes only the run directory along."""
+    if requested and Move(**requested).apply(job.run_dir) == str(folder.root):
+        return requested
+    return {"old": job.run_dir, "new": str(folder.root)}
 
 
 def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_finished: bool) -> Iterator[Command]:
@@ -101,7 +114,8 @@ def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_fi
 
     # A job that was only interrupted goes on by itself, without this command.
     is_rollback = "step" in options
-    if is_rollback or (job.has_ended and not stays_finished) or changed:
+    is_due = job.has_ended or "moved" in options
+    if is_rollback or (is_due and not stays_finished) or changed:
         yield Command("resume", who="launch", options=options)
 
 

@@ -11,6 +11,7 @@ Starting a run:
     streams/                routes the ranks' output as torchrun would
     runs.py                 finds, creates and locks run directories
     runs_on_volume.py       keeps them inside `checkpoint.dir` if ./runs would end with its container
+    moved_runs.py           rewrites the recorded paths of a run that was moved or copied
     slurm_runs.py           ties a run to its Slurm job
     command_form.py         decides whether a command line runs as ranks, as one rank or as a child
     rendezvous.py           reads torchrun's options for several nodes

@@ -19,6 +19,7 @@ from zrun.core.host.file_system import is_network
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
+from zrun.launch import moved_runs
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
@@ -157,9 +158,10 @@ def edited_sources(folder: RunFolder) -> list[str]:
     """List the modules and settings files that differ from those that the run has read."""
     # Rank 0 has recorded a digest of each file that it read.
     recorded = sources.read(sources.locate(folder.root, 0))
-    edited = sources.find_edited_files(recorded, sources.hash_files(recorded))
     # A file that a rank has written itself is marked as a result. Its change is no edit.
-    return [file for file in edited if not folder.result_flag(file).exists()]
+    inputs = {file: digest for file, digest in recorded.items() if not folder.result_flag(file).exists()}
+    inputs = moved_runs.translate(folder, inputs)
+    return sources.find_edited_files(inputs, sources.hash_files(inputs))
 
 
 def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:

@@ -26,6 +26,7 @@ from zrun.client.stored import read_spec, read_verdict
 from zrun.core import env
 from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.moves import possible_moves
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
@@ -163,8 +164,14 @@ class Command:
         """Return how this command differs from the recorded one, or None if they have too little in common."""
         if record.identity is None:
             return self._compare_old(record)
-        # The record holds only hashes, salted with its run's id, so ours must be hashed alike.
-        return self.invocation.identity.with_hashed_texts(record.folder.job).compare(record.identity)
+        # If the run has moved, the working directory and `checkpoint.dir` may have moved with it.
+        folder = RunFolder(self.runs_dir / record.folder.job)
+        moves = possible_moves(record.folder.root, folder.root) if folder.spec_json.exists() else ()
+        for identity in (self.invocation.identity, *map(self.invocation.identity_before, moves)):
+            if identity.settings == record.identity.settings:
+                # The record holds only hashes, salted with its run's id, so ours must be hashed alike.
+                return identity.with_hashed_texts(record.folder.job).compare(record.identity)
+        return None
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
         """Compare with the record of a release up to 0.4.0."""

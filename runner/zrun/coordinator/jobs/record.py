@@ -234,6 +234,8 @@ class EnvironmentStore:
         self._log = log
         self._environments: dict[str, JobEnvironment] = {}
         self._jobs: dict[str, JobRecord] = {}
+        self.own_folder: RunFolder | None = None
+        """An embedded coordinator's run directory. It may have moved since the job was submitted."""
 
     def register(self, job: str, env: dict[str, str], secrets: dict[str, str]) -> None:
         """Register a job's environment. Call this before its Submitted event is emitted or replayed."""
@@ -256,6 +258,8 @@ class EnvironmentStore:
         """Create a job's record from its Submitted event. Without a registered environment, use the stored one."""
         submitted = entry.event
         assert isinstance(submitted, Submitted)  # the caller matched it
+        if self.own_folder is not None:
+            submitted = replace(submitted, run_dir=str(self.own_folder.root))
         stored = RunFolder(Path(submitted.run_dir)).environment_file
         environment = self._environments.get(submitted.job) or JobEnvironment(
             {name: str(value) for name, value in read_json(stored).items()}

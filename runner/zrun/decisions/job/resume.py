@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from zrun.decisions.events import Command
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.losses import repeat_lifted_step, roll_back
+from zrun.decisions.job.moved import handle_move
 from zrun.decisions.job.state import BudgetUsage
 from zrun.decisions.job.stop import restart_gracefully
 from zrun.decisions.policy import Policy
@@ -18,6 +19,7 @@ def resume(context: EventContext, command: Command, who: str) -> None:
     `who` is appended to the messages, and names the sender of the command.
     """
     job = context.job
+    handle_move(context, command)
     old_spec = context.spec
     has_new_spec = _update_spec(context, command)
     has_rollback = roll_back(context, command)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from zrun.core.moves import Move
 from zrun.core.strings.secret_references import hide_variables
 from zrun.launch.identity.reading import Reader
 from zrun.launch.identity.values import Identity, Value, digest
@@ -52,12 +53,14 @@ class Invocation:
             those of its caller.
         caller: The identity of the caller alone. The job's other nodes use it to find the launches of their command.
         dated_word_positions: The positions of the words that hold today's date, as an output folder's name may.
+        settings: What the identity's digest of the settings is made from.
 
     """
 
     identity: Identity
     caller: Identity
     dated_word_positions: frozenset[int]
+    settings: Sequence[object]
 
     @classmethod
     def of(
@@ -74,13 +77,19 @@ class Invocation:
         variables = read_variables(reader, spec, environment, caller.added if caller else frozenset())
 
         caller_settings = None if caller is None else [str(caller.workdir), len(caller_words)]
+        settings = [caller_settings, *settings_of(spec, environment)]
         return cls(
-            identity=Identity(digest([caller_settings, *settings_of(spec, environment)]), words, variables),
+            identity=Identity(digest(settings), words, variables),
             caller=Identity(digest([caller_settings, which_copy(spec, environment)]), caller_words),
             dated_word_positions=frozenset(
                 position for position, word in enumerate(words) if reader.has_date(word.text)
             ),
+            settings=settings,
         )
+
+    def identity_before(self, move: Move) -> Identity:
+        """Return the identity with the working directory and the other settings as they were before `move`."""
+        return Identity(digest(move.reverse().apply(self.settings)), self.identity.words, self.identity.variables)
 
     @property
     def own_words(self) -> list[Value]:

@@ -8,6 +8,7 @@ from zrun.core import sources
 from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
+from zrun.launch import moved_runs
 
 
 def find_deleted_outputs(folder: RunFolder, runs_dir: Path) -> list[str]:
@@ -17,6 +18,7 @@ def find_deleted_outputs(folder: RunFolder, runs_dir: Path) -> list[str]:
     # such moves. `sys.maxsize` as the current attempt makes it cover all attempts.
     moved_aside = output_folders.left_aside(Ledger(folder.node(""), sys.maxsize, 0)).values()
     outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, moved_aside))]
+    outputs = moved_runs.translate(folder, outputs)
     return [output for output in outputs if _was_deleted(Path(output), runs_dir.absolute())]
 
 

@@ -13,7 +13,7 @@ from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats import other_runs
-from zrun.launch import same_command
+from zrun.launch import moved_runs, same_command
 from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.rollback import rollback_options
@@ -65,6 +65,7 @@ def prepare_resume(
     """
     if not wait_for_end(folder):
         raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
+    move = moved_runs.settle(folder, spec)
     secure_token(folder, token)
 
     # Clear the last launch's flags: that it resumed without `--resume`, that it ended in favour of an earlier
@@ -76,6 +77,8 @@ def prepare_resume(
     options: dict[str, Any] = {}
     if spec and spec != read_json(folder.spec_json):
         options["spec"] = spec
+    if move is not None:
+        options["moved"] = {"old": move.old, "new": move.new}
     if fenced:
         options["fenced"] = fenced
     if read_state(folder) not in FINAL:  # it was interrupted

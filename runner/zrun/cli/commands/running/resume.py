@@ -34,7 +34,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
-from zrun.launch import command_record, launch_environment, runs, slurm_runs
+from zrun.launch import command_record, launch_environment, moved_runs, runs, slurm_runs
 from zrun.launch.choice.resuming import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.repeats.saved_work import find_saved_work
@@ -149,8 +149,9 @@ def _resume_embedded(
     """Resume a run that has a coordinator of its own, here or through Slurm, and return its exit code."""
     folder = target.folder
     spec_json = _read_spec(target, allow_changed)
-    stored = decode(StoredSpec, spec_json)
     assert folder is not None
+    spec_json = moved_runs.translate(folder, spec_json)
+    stored = decode(StoredSpec, spec_json)
     check_own(folder)  # a resume executes the stored command, so refuse another user's run directory
     check_resumable(target, folder, stored, rolls_back=bool(rollback))
 
