@@ -10,6 +10,7 @@ Starting a run:
     supervisor/             the process that keeps a run's coordinator and agents alive
     streams/                routes the ranks' output as torchrun would
     runs.py                 finds, creates and locks run directories
+    holders.py              finds out whether another launch holds a run, and takes it once none does
     runs_on_volume.py       keeps them inside `checkpoint.dir` if ./runs would end with its container
     moved_runs.py           rewrites the recorded paths of a run that was moved or copied
     slurm_runs.py           ties a run to its Slurm job

@@ -29,9 +29,9 @@ from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 from zrun.decisions.views.decoding import decode
 from zrun.formats import other_runs
-from zrun.launch import runs, slurm_runs
+from zrun.launch import holders, runs, slurm_runs
 from zrun.launch.choice.by_name import last_of_training
-from zrun.launch.choice.decision import choose_run, choose_submitted, runs_of_task
+from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, choose_submitted, runs_of_task
 from zrun.launch.choice.records import LaunchRequest, Relation, RunChoice, is_unfinished
 from zrun.launch.identity.job_changes import list_changes
 from zrun.launch.job_file_record import JobFileRecord
@@ -83,6 +83,14 @@ class JobFile:
             has_begun = record is not None and record["restarts"] is not None
             return choose_submitted(StoredRun(folder), self.slurm, has_begun=has_begun)
         return choose_run(self.request(), self.past_runs())
+
+    def find_predecessor(self) -> RunFolder | None:
+        """Return the run that the launch continues unless it is live, if a lease may have to show that."""
+        if self.slurm is not None and slurm_runs.find_submitted(self.runs_dir):
+            return None
+        earlier = self.past_runs()
+        may_wait = any(holders.has_lease(run.folder, self.spec.checkpoint.dir) for run in earlier)
+        return choose_if_none_were_live(self.request(), earlier) if may_wait else None
 
     def past_runs(self) -> list["JobFileRun"]:
         """Return the runs of the job's name, newest first.

@@ -7,14 +7,14 @@ Each property reads its files only when it is asked.
 from dataclasses import dataclass
 
 from zrun.client import slurm_record
-from zrun.client.lookup import coordinator_responds, is_supervised, read_address
+from zrun.client.lookup import is_supervised, read_address
 from zrun.client.slurm_standing import Standing
 from zrun.client.stored import read_state, read_verdict
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
-from zrun.launch import runs
+from zrun.launch import holders, runs
 from zrun.launch.choice.records import Match, Relation
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -52,7 +52,7 @@ class StoredRun:
 
     @property
     def is_live(self) -> bool:
-        return self.state not in FINAL and (is_supervised(self.folder) or coordinator_responds(self.folder))
+        return self.state not in FINAL and (holders.is_in_use(self.folder) or holders.coordinator_answers(self.folder))
 
     @property
     def slurm(self) -> SlurmJob | None:

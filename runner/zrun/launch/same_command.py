@@ -33,8 +33,8 @@ from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.core.task_files import task_number_file
-from zrun.launch import command_record, runs, runs_on_volume, slurm_runs
-from zrun.launch.choice.decision import choose_run, runs_of_task
+from zrun.launch import command_record, holders, runs, runs_on_volume, slurm_runs
+from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, runs_of_task
 from zrun.launch.choice.records import MOST_NAMED, LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.identity import old_records
@@ -101,6 +101,15 @@ class Command:
             return choice
         # No earlier run was chosen, but `checkpoint.dir` may hold the checkpoints of one whose directory is gone.
         return self._recreate_lost_run() or choice
+
+    def find_predecessor(self) -> RunFolder | None:
+        """Return the run that the command continues unless it is live, if a lease may have to show that."""
+        earlier = self._runs()
+        if not any(holders.has_lease(run.folder, self.spec.checkpoint.dir) for run in earlier):
+            return None
+        if (run := self._find_run_on_volume(earlier)) is not None:
+            return run.folder
+        return choose_if_none_were_live(self._request(), earlier)
 
     def _request(self) -> LaunchRequest:
         return LaunchRequest(

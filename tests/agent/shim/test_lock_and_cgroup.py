@@ -13,8 +13,9 @@ import pytest
 
 from zrun.agent.host import cgroup, kernel_tables
 from zrun.agent.shim.cleanup import Leftovers
-from zrun.agent.shim.lock import Inventory, ShimLock, this_machine
+from zrun.agent.shim.lock import Inventory, ShimLock
 from zrun.core.host import procfs
+from zrun.core.host.procfs import this_machine
 
 
 def mounted(monkeypatch: pytest.MonkeyPatch, mounts: str, groups: str) -> list[Path]:

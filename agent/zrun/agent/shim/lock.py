@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from zrun.agent.shim.child_watch import kill
 from zrun.core.host import locks, procfs
-from zrun.core.host.procfs import Proc
+from zrun.core.host.procfs import Proc, this_machine
 from zrun.core.host.storage_thread import StorageThread
 
 MAX_BOOTS: Final = 32
@@ -105,15 +105,6 @@ class ShimLock:
         self._storage.finish()
         self._storage.close()
         os.close(self._handle)
-
-
-def this_machine() -> str:
-    """Return an identifier of this kernel boot and pid namespace."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"  # noqa: PTH115 - the target is not a path
-    except OSError:
-        return "unknown"
 
 
 def _pair(value: Any) -> tuple[int, int]:

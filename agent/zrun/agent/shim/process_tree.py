@@ -16,7 +16,7 @@ from zrun.agent.host.cgroup import JobCgroup
 from zrun.agent.shim.child_watch import ChildWatch, kill
 from zrun.agent.shim.cleanup import Leftovers
 from zrun.agent.shim.killing import kill_until_gone
-from zrun.agent.shim.lock import ShimLock, this_machine
+from zrun.agent.shim.lock import ShimLock
 from zrun.agent.shim.messages import CleanupResult
 from zrun.agent.shim.process_finder import ProcessFinder
 from zrun.core.diagnosis.error_codes import UNKILLABLE_MARKER
@@ -55,7 +55,7 @@ class ProcessTree:
         self._lock = lock
 
         inventory = self._inventory = lock.read()
-        inventory.machine = this_machine()
+        inventory.machine = procfs.this_machine()
         inventory.holder = (holder.pid, holder.started)
         inventory.since = inventory.since or time.time()
         inventory.boots = [*dict.fromkeys([*inventory.boots, boot])]

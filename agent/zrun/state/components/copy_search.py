@@ -133,7 +133,7 @@ class CopySearch:
                 candidates.setdefault(location_of(local), HeldTensor(path, attribute, tensor, local))
             elif local.dim() == 1:
                 parts = next((parts for parts in concatenations if sum(parts) == local.numel()), None)
-                for position, part in enumerate(local.split(parts) if parts else ()):
+                for position, part in enumerate(local.split_with_sizes(parts) if parts else ()):
                     candidates.setdefault(location_of(part), HeldTensor(f"{path}.{position}", attribute, part, part))
         return list(candidates.values())
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.client import slurm_queue
-from zrun.client.lookup import coordinator_responds, is_supervised
+from zrun.client.lookup import coordinator_responds
 from zrun.client.stored import read_spec, read_state
 from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
@@ -25,6 +25,7 @@ from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_step
 from zrun.formats.checkpoint.manifest import MANIFEST
+from zrun.launch import holders
 
 _NEEDED_BY_SPARED_CHECKPOINTS: Final = ("pins", frozen_store.FOLDER)
 """The folders in the control folder that stay with a checkpoint that is pinned, or has added files."""
@@ -68,7 +69,9 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
     if not JOB_ID.fullmatch(folder.job) or not (folder.spec_json.is_file() or folder.verdict_file.is_file()):
         return f"{folder.root} is not a run directory"
     final = read_state(folder) in FINAL
-    if is_supervised(folder) or (not final and coordinator_responds(folder)):
+    if unfinished and not final:
+        holders.wait_until_known(folder, checkpoint_dir="")
+    if holders.is_in_use(folder, checkpoint_dir="") or (not final and coordinator_responds(folder)):
         return "it is still running"
 
     # A Slurm job that has the run to itself, as while it is queued, always blocks the deletion. One that only may

@@ -13,7 +13,7 @@ from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, U
 from zrun.core.states import FINAL
 from zrun.decisions.views.decoding import decode_status
 from zrun.launch.supervisor.files import living_children
-from zrun.launch.supervisor.start import StartedSupervisor, explain_failure
+from zrun.launch.supervisor.start import StartedSupervisor, explain_failure, raise_if_taken_over
 
 if TYPE_CHECKING:  # imported later, while the coordinator starts
     from zrun.client.http import Client
@@ -47,6 +47,8 @@ class CoordinatorPoller:
 
         `supervisor` is given if this command has started it.
         """
+        if supervisor is not None:
+            raise_if_taken_over(self._target.job, supervisor)
         try:
             status = self.client().status(self._target.job)
         except (NotAllowedError, NotFoundError, UsageError):

@@ -4,13 +4,14 @@ import shlex
 from contextlib import suppress
 
 from zrun.client import slurm_queue
-from zrun.client.lookup import Target, coordinator_responds, is_supervised
+from zrun.client.lookup import Target, coordinator_responds
 from zrun.client.stored import StoredSpec, read_state
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.directory import scan
+from zrun.launch import holders
 from zrun.launch.supervisor import slurm_job
 
 
@@ -24,7 +25,8 @@ def check_resumable(target: Target, folder: RunFolder, stored: StoredSpec, *, ro
         check_not_held(target)
     if state == JobState.SUCCEEDED and not rolls_back:
         raise UsageError(f"{target.job} has SUCCEEDED; there is nothing to resume", _more_steps_hint(folder, stored))
-    if not target.has_final_state() and (is_supervised(folder) or coordinator_responds(folder)):
+    holders.wait_until_known(folder)
+    if not target.has_final_state() and (holders.is_in_use(folder) or coordinator_responds(folder)):
         if rolls_back:
             hint = f"stop it first, with `zrun stop {target.job}`"
         else:

@@ -152,6 +152,15 @@ def is_alive(proc: Proc) -> bool:
     return stat is not None and stat.started == proc.started and stat.alive
 
 
+def this_machine() -> str:
+    """Return an identifier of this kernel boot and pid namespace."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {os.readlink('/proc/self/ns/pid')}"  # noqa: PTH115 - the target is not a path
+    except OSError:
+        return "unknown"
+
+
 def environ(pid: int) -> dict[bytes, bytes]:
     """Return a process's initial environment; empty for zombies and other users' processes."""
     pairs = (entry.partition(b"=") for entry in read_proc(pid, "environ").split(b"\0") if entry)

@@ -9,9 +9,11 @@ and any other command by its arguments and variables (by_command.py).
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import cast
 
-from zrun.core.errors import UsageError
+from zrun.core.errors import UsageError, ZrunError
 from zrun.core.resume_point import SavedWork
+from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.launch.choice.by_command import choose_by_command
 from zrun.launch.choice.by_name import choose_by_name, last_of_training
@@ -35,6 +37,26 @@ def choose_run(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     if not run.differences:
         return choice
     return replace(choice, warning=describe_changes(run))
+
+
+def choose_if_none_were_live(request: LaunchRequest, runs: Sequence[PastRun]) -> RunFolder | None:
+    """Return the run that the launch continues unless it is live. Only that one is worth a wait to find out."""
+    try:
+        return _choose(request, [cast("PastRun", _NotLive(run)) for run in runs]).folder
+    except ZrunError:
+        return None  # `choose_run` raises it again
+
+
+class _NotLive:
+    """A PastRun that is `run` in every other respect."""
+
+    is_live = False
+
+    def __init__(self, run: PastRun) -> None:
+        self._run = run
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._run, name)
 
 
 def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunChoice:

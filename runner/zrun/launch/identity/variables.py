@@ -34,6 +34,7 @@ _NAMES: Final = frozenset(
         *("GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"),
         *("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMEXPR_NUM_THREADS"),
         # scratch space and caches
+        "HOME",  # a container may get a new one at each start
         *("TMPDIR", "TMP", "LOCAL_SCRATCH", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "CUDA_CACHE_PATH"),
         *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "TRANSFORMERS_CACHE", "WANDB_CACHE_DIR", "UV_CACHE_DIR"),
         # credentials, which expire

@@ -18,15 +18,14 @@ from typing import Final
 from zrun.client.lookup import is_supervised
 from zrun.core.errors import UsageError
 from zrun.core.host.shared_files import make_shared_folder
+from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.formats.checkpoint.directory import CONTROL, claimed_by, scan
-from zrun.launch import command_record, runs
+from zrun.launch import command_record, holders, runs
 from zrun.launch.choice.records import PastRun, RunChoice
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.supervisor.start import LOCK_STAYS_S
 
-_IN_USE_LOCK: Final = "command.lock"
-"""The lock in `checkpoint.dir` that a command holds, so that no other command adopts its run meanwhile."""
 _POLL_S: Final = 0.25
 
 
@@ -47,6 +46,8 @@ def adopt(directory: Path, *, job: str, name: str, runs_dir: Path, say: Callable
     try:
         if not (attempts := _saving_attempts(directory, job, name)):
             return None
+        if not holders.wait_for_release(RunFolder(runs_dir / job), str(directory)):
+            raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir")
         _wait_until_unused(directory, job, say)
         # An attempt claims the directory before it saves, so the newest one may have no checkpoint.
         last_attempt = max([*claimed_by(directory), *attempts])
@@ -95,7 +96,7 @@ def wait_for_predecessor(run: PastRun, grace_s: float, say: Callable[[str], None
 
 
 def _open_lock(directory: Path) -> int:
-    return os.open(directory / CONTROL / _IN_USE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    return os.open(directory / CONTROL / holders.COMMAND_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) -> None:

@@ -1,16 +1,22 @@
-"""Refuses a launch whose `checkpoint.dir` is unreachable, or holds the checkpoints of another run."""
+"""Refuses a launch whose `checkpoint.dir` is unreachable, or belongs to another run."""
 
+import json
 import subprocess
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from zrun.client.stored import read_state
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.core.ids import JOB_ID
 from zrun.core.interpreters import own_command
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
 from zrun.core.storage.path import ObjectPath, parse_location
-from zrun.formats.checkpoint.directory import scan
+from zrun.formats.checkpoint.directory import claim_file, claimed_by, scan
 from zrun.formats.checkpoint.probe import parse_result
+from zrun.launch import holders
 
 if TYPE_CHECKING:
     from zrun.spec.job import Checkpoint
@@ -68,6 +74,35 @@ def check_checkpoints(
             f"checkpoint.dir {directory} holds checkpoints of {newest_job}, another run of {name}",
             ", or ".join(filter(None, (advice, alternatives))),
         )
+
+
+def check_not_in_use(checkpoint: "Checkpoint", runs_dir: Path, job: str | None) -> None:
+    """Raise UsageError if another run than `job` has claimed the directory and is live. `--fresh` is no exception."""
+    directory = parse_location(checkpoint.dir)
+    if not (isinstance(directory, Path) and directory.is_absolute()):
+        return
+    owner = _read_owner(directory)
+    if not owner or owner == job:
+        return
+    # If the owner's run directory is elsewhere, only its lease among the checkpoints shows it.
+    folder = RunFolder(runs_dir / owner)
+    if read_state(folder) in FINAL:
+        return
+    holders.wait_until_known(folder, checkpoint.dir)
+    if holders.is_in_use(folder, checkpoint.dir):
+        raise UsageError(
+            f"checkpoint.dir {directory} is in use by {owner}, which is live",
+            f"choose another directory, or stop that job with `zrun stop {owner}`",
+        )
+
+
+def _read_owner(directory: Path) -> str:
+    """Return the run with the newest claim, or ""."""
+    try:
+        owner = str(json.loads(Path(str(claim_file(directory, max(claimed_by(directory))))).read_bytes())["job"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return ""  # there is no claim, or the ranks report it
+    return owner if JOB_ID.fullmatch(owner) else ""
 
 
 def _scan_directory(directory: Path) -> list[dict[str, Any]]:

@@ -9,7 +9,6 @@ from typing import Any
 from zrun.client import slurm_record
 from zrun.client.lookup import Target, read_json
 from zrun.client.stored import read_state
-from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats import other_runs
@@ -19,7 +18,7 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
 from zrun.launch.start.access_token import secure_token
-from zrun.launch.supervisor.start import request_resume, wait_for_end
+from zrun.launch.supervisor.start import request_resume
 from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
 
 
@@ -58,13 +57,11 @@ def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
 def prepare_resume(
     folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "", token: str = ""
 ) -> None:
-    """Prepare to resume a run. Raises UsageError if its previous supervisor does not exit.
+    """Prepare to resume a run that the caller has taken (holders.py). Raises UsageError.
 
     `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
     again. `token` is an access token that other nodes already have.
     """
-    if not wait_for_end(folder):
-        raise UsageError(f"the previous supervisor of {folder.job} is still running", f"see {folder.supervisor_log}")
     move = moved_runs.settle(folder, spec)
     secure_token(folder, token)
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from zrun.client import registry, slurm_commands, slurm_record
@@ -27,19 +28,20 @@ from zrun.core.stdio import say
 from zrun.core.strings.secret_references import reveal_variables
 from zrun.core.task_files import task_number_file
 from zrun.formats import other_runs
-from zrun.launch import runs, slurm_runs
+from zrun.launch import holders, runs, slurm_runs
 from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.same_command import Command
 from zrun.launch.start.access_token import secure_token
-from zrun.launch.start.checkpoint_dir import check_checkpoints
+from zrun.launch.start.checkpoint_dir import check_checkpoints, check_not_in_use
 from zrun.launch.start.continued import continue_run
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
+from zrun.launch.supervisor.run_lease import LeaseNames, RunLease
 from zrun.launch.supervisor.start import StartedSupervisor, request_resume, start_supervisor
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.spec.write import to_yaml
@@ -83,6 +85,7 @@ def prepare_run(
 
     """
     with ExitStack() as lock, slurm_commands.Answers().in_use() as answers:
+        _wait_for_predecessor(spec, origin)
         choice = _lock_and_choose(origin, lock, answers)
         announce_choice(choice)
         if choice.needs_no_start:
@@ -90,6 +93,8 @@ def prepare_run(
         _check_checkpoint_dir(spec, origin, choice)
 
         folder = choice.folder or create_run(spec, origin)
+        lease = _take_run(spec, folder, choice)
+        lock.callback(lease.release)  # in case of an error; by the start, the supervisor has it
         is_new = choice.folder is None or _is_only_submitted(choice, folder)
         if is_new:
             choice = replace(choice, folder=None)  # for the heading and the caller: no earlier run is continued
@@ -115,7 +120,26 @@ def prepare_run(
         parent_run = None if slurm_runs.own_task_number(spec) else observer.host
         # The lock is kept until the run is live, or a second launch would take the run for an interrupted one.
         start = make_starter(folder, lock.pop_all().close, parent_run)
-        return PreparedRun(spec, folder, choice, heading, start)
+        return PreparedRun(spec, folder, choice, heading, partial(hand_over, lease, start))
+
+
+def _wait_for_predecessor(spec: JobSpec, origin: Origin) -> None:
+    """Find out whether the run to continue is live. That can take minutes, so it precedes the launch lock."""
+    has_leases = LeaseNames.of(RunFolder(origin.runs_dir / spec.name), spec.checkpoint.dir).all
+    # The many tasks of an srun must start quickly. The job that they join waits for its own predecessor.
+    if has_leases and not slurm_runs.own_task_number(spec) and (folder := origin.find_predecessor()):
+        holders.wait_until_known(folder)
+
+
+def _take_run(spec: JobSpec, folder: RunFolder, choice: RunChoice) -> RunLease:
+    checkpoint_dir = "" if slurm_runs.own_task_number(spec) else spec.checkpoint.dir  # as in `RunLease.inherit`
+    return holders.take_run(folder, checkpoint_dir, is_fenced=choice.was_killed_by_slurm)
+
+
+def hand_over(lease: RunLease, start: Callable[[], StartedSupervisor]) -> StartedSupervisor:
+    """Start the supervisor, which goes on with the launch's leases."""
+    lease.hand_over()
+    return start()
 
 
 def _lock_and_choose(origin: Origin, lock: ExitStack, answers: slurm_commands.Answers) -> RunChoice:
@@ -185,6 +209,8 @@ def _check_checkpoint_dir(spec: JobSpec, origin: Origin, choice: RunChoice) -> N
         variables=reveal_variables(env.select(spec.secrets) | spec.env),
         advise=origin.resume_advice if isinstance(origin, Command) else None,
     )
+    if not slurm_runs.own_task_number(spec):
+        check_not_in_use(spec.checkpoint, origin.runs_dir, choice.folder.job if choice.folder else None)
 
 
 def create_run(spec: JobSpec, origin: Origin) -> RunFolder:

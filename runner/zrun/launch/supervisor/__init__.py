@@ -1,6 +1,7 @@
 """The detached process that starts a job's coordinator and agents, and restarts them. Start with supervision.py.
 
 supervision.py   the loop; files.py has its lock and its other files
+run_lease.py     the leases by which other machines see that the run is live
 main.py          the supervisor as a process; guest.py is the same as a thread, for a launch below a command
 start.py         how a command starts it; replacement.py starts another if it dies
 backend.py       how the agents are started; ssh.py and ssh_agents.py do that over ssh

@@ -89,9 +89,7 @@ class GuestSupervisor(Supervision[Service]):
     def terminate(self) -> None:
         """Tell the supervisor that the verdict has been read."""
         self.is_verdict_delivered = True  # the loop need no longer keep the coordinator for the viewer
-        # Interrupt `wait`, which watches the other end of this pipe.
-        with suppress(OSError):
-            os.write(self._wakeup_write_fd, b"!")
+        self._wake()
 
     def _run_and_release(self) -> None:
         try:

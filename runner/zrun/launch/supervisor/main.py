@@ -86,7 +86,7 @@ class Supervisor(Supervision[Child]):
         self._lost_nodes = lost_nodes
 
     def run(self) -> int:
-        """Return 0 when the job is final, or 1 if a program cannot be kept running."""
+        """Return 0 when the job is final, 1 if a program cannot be kept running, or TAKEN_OVER."""
         self._install_signal_handlers()
         become_subreaper()  # the job's orphans become our children, so that `end` can find them
         self._adopt_survivors()

@@ -22,6 +22,7 @@ from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.files import living_children, log_path
 from zrun.launch.supervisor.guest import GuestSupervisor
 from zrun.launch.supervisor.process import open_log, terminate_with_parent
+from zrun.launch.supervisor.run_lease import TAKEN_OVER
 
 STARTS_WITHIN_S: Final = 90.0
 ENDS_WITHIN_S: Final = 40.0
@@ -100,6 +101,7 @@ def wait_for_coordinator(target: Target, supervisor: StartedSupervisor, listenin
     def wait_until(is_done: Callable[[], object]) -> None:
         while not is_done():
             if supervisor.poll() is not None:
+                raise_if_taken_over(target.job, supervisor)
                 raise ZrunError(explain_failure(folder), f"see {folder.root}/*.log")
             if time.monotonic() >= deadline:
                 why = f"the coordinator did not answer within {STARTS_WITHIN_S:.0f} s"
@@ -109,6 +111,15 @@ def wait_for_coordinator(target: Target, supervisor: StartedSupervisor, listenin
     wait_until(partial(read_address, folder))
     listening()
     wait_until(partial(_serves, target))
+
+
+def raise_if_taken_over(job: str, supervisor: StartedSupervisor) -> None:
+    """Raise ZrunError if the supervisor has ended its job, because another launch has taken the run."""
+    if supervisor.poll() == TAKEN_OVER:
+        raise ZrunError(
+            f"another launch has taken {job} over while this one showed no sign of life, so this one has ended",
+            f"`zrun status {job}` shows the run",
+        )
 
 
 def _serves(target: Target) -> bool:

@@ -9,6 +9,7 @@ import signal
 import socket
 import time
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 from urllib.parse import urlsplit
@@ -21,6 +22,7 @@ from zrun.core.states import FINAL, OVER_UNWRITTEN
 from zrun.launch.supervisor import backend, crash_loop
 from zrun.launch.supervisor.files import LaunchFiles, hold_lock
 from zrun.launch.supervisor.process import Child, children_of
+from zrun.launch.supervisor.run_lease import TAKEN_OVER, RunLease
 from zrun.launch.supervisor.time_limit import TimeLimitWatch
 
 SHORT_S: Final = 5.0
@@ -74,6 +76,7 @@ class Supervision(ABC, Generic[C]):
         self._deletion_watch = deleted_files.DeletionWatch(folder.root)
         self._restored = False
         """The run directory was deleted, and has been created again."""
+        self._is_taken_over = False
         self._time_limit = TimeLimitWatch(folder, self.log)
         # A write to this pipe interrupts `wait`.
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -99,8 +102,12 @@ class Supervision(ABC, Generic[C]):
         """End the children, and whatever they have left."""
 
     def supervise(self) -> int:
-        """Return 0 when the job is final, or 1 if a program cannot be kept running."""
+        """Return 0 when the job is final, 1 if a program cannot be kept running, or TAKEN_OVER."""
+        lease = RunLease.inherit(self.folder)
+        lease.keep(self._wake)
         while True:
+            if lease.lost.is_set():
+                return self._give_way(lease)
             now = time.monotonic()
             self._restore_folder(now)
             self.collect_exits(now)
@@ -116,7 +123,23 @@ class Supervision(ABC, Generic[C]):
             self.log(self.failure_reason)
         self.end()
         self._write_state()
+        lease.release()
         return 1 if self.failure_reason else 0
+
+    def _wake(self) -> None:
+        """Interrupt `wait`, from any thread."""
+        with suppress(OSError):
+            os.write(self._wakeup_write_fd, b"!")
+
+    def _give_way(self, lease: RunLease) -> int:
+        """End the job without a save, which could replace newer work of the launch that has the run now."""
+        self._is_taken_over = True
+        for child in self.children:
+            child.signal(signal.SIGKILL)  # the shim then kills the ranks
+        self.log("another launch has taken the run; ending this one")
+        self.end()
+        lease.release()
+        return TAKEN_OVER
 
     def _start_due(self, now: float) -> None:
         for child in self.children:
@@ -259,6 +282,8 @@ class Supervision(ABC, Generic[C]):
 
     def _write_state(self) -> None:
         """Write the state file, which viewers and a later supervisor read."""
+        if self._is_taken_over:
+            return  # it is the other launch's now
         programs = {
             child.name: {
                 "pid": child.pid,

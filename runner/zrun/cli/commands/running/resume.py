@@ -8,6 +8,8 @@ The Target is the job that the user has named. Its `coordinator` is set only for
 """
 
 import shlex
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,17 +36,18 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
-from zrun.launch import command_record, launch_environment, moved_runs, runs, slurm_runs
+from zrun.launch import command_record, holders, launch_environment, moved_runs, runs, slurm_runs
 from zrun.launch.choice.resuming import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options
 from zrun.launch.start.continued import prepare_resume
-from zrun.launch.start.embedded import make_starter
+from zrun.launch.start.embedded import hand_over, make_starter
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
+from zrun.launch.supervisor.run_lease import RunLease
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.syntax.env_file import read_env_files
 
@@ -162,7 +165,7 @@ def _resume_embedded(
         _submit_again(target, spec_from_dict(spec_json), rollback)
         return follow([folder], detach=detach, as_json=as_json)
 
-    backend = _prepare_here(target, folder, spec_json, rollback, repeated_flags)
+    backend, lease = _prepare_here(target, folder, spec_json, rollback, repeated_flags)
     description = describe_resume(find_saved_work(folder), f" in {folder.root}")
     console.say(f"zrun: {target.job}: {description}")
     if backend.port:  # each node has joined at this port, with a command of its own
@@ -176,7 +179,7 @@ def _resume_embedded(
         as_json=as_json,
         detach=detach,
         has_earlier_attempts=True,
-        start=make_starter(folder, begun=lambda: None),
+        start=partial(hand_over, lease, make_starter(folder, begun=lambda: None)),
     ).run()
     if read_state(folder) == JobState.SUCCEEDED:
         # The record beside the checkpoints must not lead a later command to this finished run.
@@ -203,8 +206,8 @@ def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any]) -> No
 
 def _prepare_here(
     target: Target, folder: RunFolder, spec_json: dict[str, Any], rollback: dict[str, Any], repeated_flags: str
-) -> Backend:
-    """Prepare the run directory for a supervisor on this machine. Return the Backend, which says how agents start."""
+) -> tuple[Backend, RunLease]:
+    """Take the run, and prepare its directory for a supervisor on this machine. The Backend says how agents start."""
     slurm_runs.check_not_stopped(folder)
     backend = restore_backend(folder)
     runs.check_secrets(spec_from_dict(spec_json).secret_names)
@@ -212,13 +215,18 @@ def _prepare_here(
     inherited.print_warnings(spec_json)
 
     # If Slurm has killed the earlier ranks, the job is `fenced`, and need not wait for their leases to expire.
-    prepare_resume(folder, spec_json, rollback, fenced="Slurm" if runs.was_killed_by_slurm(folder) else "")
-    runs.move_to_slurm_job(folder)
-    slurm_runs.begin(folder)
-    write_backend(folder, backend)
-    atomic_files.write_json(folder.spec_json, spec_json)  # always rewritten: its mtime determines the newest run
-    registry.register(target.job, target.name, folder.root)
-    return backend
+    is_fenced = runs.was_killed_by_slurm(folder)
+    lease = holders.take_run(folder, spec_from_dict(spec_json).checkpoint.dir, is_fenced=is_fenced)
+    with ExitStack() as on_error:
+        on_error.callback(lease.release)
+        prepare_resume(folder, spec_json, rollback, fenced="Slurm" if is_fenced else "")
+        runs.move_to_slurm_job(folder)
+        slurm_runs.begin(folder)
+        write_backend(folder, backend)
+        atomic_files.write_json(folder.spec_json, spec_json)  # always rewritten: its mtime determines the newest run
+        registry.register(target.job, target.name, folder.root)
+        on_error.pop_all()
+    return backend, lease
 
 
 def _restore_environment(folder: RunFolder, spec: JobSpec, repeated_flags: str) -> None:
