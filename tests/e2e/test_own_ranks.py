@@ -4,6 +4,7 @@ import importlib.util
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 
@@ -107,6 +108,39 @@ def test_an_idle_group_is_no_hang(folder):
     assert folder.finish() == 0
     assert "ended with [0, 0]" in folder.output()
     assert verdict(folder)["incidents"] == []
+
+
+DRIVER = """
+import multiprocessing, sys, threading, time
+import torch.distributed as dist
+
+def serve(rank, tasks):
+    dist.init_process_group("gloo", "tcp://127.0.0.1:" + sys.argv[1], rank=rank, world_size=2)
+    dist.barrier()
+    tasks.send("ready")
+    tasks.recv()
+
+pipes = [multiprocessing.Pipe() for _ in range(2)]
+for rank, (_, tasks) in enumerate(pipes):
+    multiprocessing.get_context("fork").Process(target=serve, args=(rank, tasks), daemon=True).start()
+for ours, _ in pipes:
+    ours.recv()
+for step in range(1, 61):
+    print(f"step: {step}", flush=True)
+    time.sleep(0.2)
+threading.Event().wait()
+"""
+
+
+def test_a_drivers_printed_steps_count_while_its_group_is_idle(folder):
+    folder.write("driver.py", DRIVER)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = str(probe.getsockname()[1])
+    options = ("--set", r"watchdog.log_pattern=step: (?P<step>\d+)", "--set", "watchdog.patience=2s")
+    folder.type(*options, "--max-restarts", "0", "python", "driver.py", port)
+    assert folder.finish() != 0
+    faults = [incident for incident in verdict(folder)["incidents"] if not incident["suspicion"]]
+    assert [(fault["class"], fault["step"]) for fault in faults] == [("hang", 60)]
 
 
 def test_the_error_that_fails_the_script_is_that_of_its_rank(folder):

@@ -5,14 +5,16 @@ import os
 import re
 import signal
 import subprocess
+import sys
 
 import httpx2
 import pytest
 from playwright.sync_api import expect
 from tests.dashboard.conftest import SLOW_MS, browser  # noqa: F401 - a fixture
-from tests.e2e.conftest import ZRUN, until
+from tests.e2e.conftest import SCRIPTS, ZRUN, until
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD, LONG_S
+from tests.support.e2e.script_lines import line_of
 
 from zrun.formats.checkpoint.directory import newest_complete, scan
 from zrun.formats.checkpoint.verify import verify
@@ -97,6 +99,24 @@ def test_a_hung_rank_is_named_and_restarted_and_its_incident_opens_after_the_job
             page.close()
         finally:
             dashboard.terminate()
+
+
+@pytest.mark.long
+def test_a_trainers_deadlocked_loader_on_the_second_node_is_ended_on_default_settings(hosts):
+    script = SCRIPTS / "locked_loader.py"
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-addr", "127.0.0.1"]
+    bare = subprocess.check_output([*hosts.inside(HEAD), *torchrun, script], cwd=hosts.folder, env=hosts.env, text=True)
+
+    command = f"--nnodes 2 --node-rank {{rank}} --master-addr {{first}} {script} deadlock"
+    processes = [start_on(hosts, name, command) for name in (HEAD, "b")]
+    codes = [process.wait(600) for process in processes]
+    output = (hosts.folder / f"{HEAD}.log").read_text()
+    assert codes == [0, 0], output
+    place = line_of("locked_loader.py", "STUCK")
+    assert re.search(rf"suspected: .*rank 1 missing .*{place}.*deadlocked.*zrun ends the attempt at", output)
+    # Without zrun, the ranks would wait for Trainer's timeout of 30 minutes.
+    assert re.search(r"RECOVERING: .*rank 1 missing .*ended after [23]m", output)
+    assert re.findall(r"result (\[\[.*?]])", output)[0] in bare
 
 
 @pytest.mark.long
