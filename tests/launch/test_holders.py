@@ -51,6 +51,7 @@ class Site:
 
     def launch_elsewhere(self):
         self.run = self.launch()
+        (self.folder / "saves/.zrun").mkdir(parents=True)
         verdict = {"state": "RUNNING", "checkpoints": [{"step": 1}]}
         self.run.verdict_file.write_text(json.dumps(verdict))
         self.run.supervisor_state.write_text(json.dumps({"host": "box-a"}))

@@ -109,12 +109,12 @@ def with_session(model):
     from zrun.worker import Session
 
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE / 20, momentum=0.5)
-    run = Session(model=model, optimizer=optimizer, data=DataLoader(Points(), BATCH))
-    for batch in run.steps(STEPS):
-        meet_fault(run.step)
-        model(batch["x"])["loss"].backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    with Session(model=model, optimizer=optimizer, data=DataLoader(Points(), BATCH)) as run:
+        for batch in run.steps(STEPS):
+            meet_fault(run.step)
+            model(batch["x"])["loss"].backward()
+            optimizer.step()
+            optimizer.zero_grad()
 
 
 def with_trainer(model):
