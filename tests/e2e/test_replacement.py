@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import until
-from tests.support.e2e.containers import Site
+from tests.support.e2e.containers import HOSTS, Site
 
 pytestmark = pytest.mark.system("root", "unshare", "ip")
 on_file_server = pytest.mark.system("bindfs")
@@ -41,6 +41,10 @@ def train_and_save(container, directory=None):
     container.train(6)
     directory = directory or only_run(container.site) / "checkpoints"
     container.wait_until("a checkpoint", lambda: newest_checkpoint(directory))
+
+
+def has_awaited_a_lease(site):
+    return '"NodeSilent"' in (only_run(site) / "events.jsonl").read_text()
 
 
 def mount_with_fs_group(site):
@@ -83,6 +87,16 @@ def test_sigterm_ends_the_wait_for_the_old_node_and_the_next_container_resumes(s
     new = site.start("box-c", *COMMAND)
     new.train(1)
     assert new.steps[0] > 5
+    assert not has_awaited_a_lease(site)
+
+
+def test_the_second_replacement_does_not_wait_for_the_first_container(site):
+    for host in HOSTS:
+        container = site.start(host, *COMMAND)
+        train_and_save(container)
+        container.kill()
+    assert container.steps[0] > 5
+    assert not has_awaited_a_lease(site)
 
 
 def test_a_live_job_survives_a_second_mount_and_the_deaths_of_its_processes(site):

@@ -8,6 +8,7 @@ from zrun.core.states import JobState
 from zrun.decisions.actions import StrikeNode
 from zrun.decisions.events import Command, CoordinatorStarted
 from zrun.decisions.job.membership.leases import Absence, mark_replaced
+from zrun.decisions.job.membership.nodes import occupied_nodes, unusable_nodes
 from zrun.decisions.policy import CURRENT_POLICY, Policy
 from zrun.spec.job import Torchrun, spec_to_dict
 
@@ -30,6 +31,14 @@ def test_a_new_node_trains_once_the_time_for_reconnecting_is_over():
     job = play.given(After(2)).done()
     assert (job.attempt, job.latest_attempt.nodes) == (2, ("b",))
     assert not any(isinstance(action, StrikeNode) for *_, actions in play.journal for action in actions)
+
+
+def test_a_node_that_was_given_up_takes_no_place_in_the_next_launch():
+    play = relaunched(spec_of(1, LEASE_S)).given(heard("b"), After(11), heard("b", "running", 2), started(2))
+    job = play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched", who="launch")).job
+    assert occupied_nodes(job).keys() == {"a", "b"}
+    assert unusable_nodes(job, occupied_nodes(job)) == {"a"}
+    assert play.given(heard("c"), After(11)).done().latest_attempt.nodes == ("c",)
 
 
 def test_the_journal_of_an_earlier_release_still_waits_until_it_is_upgraded():

@@ -14,7 +14,7 @@ from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import NodeGone
 from zrun.decisions.job.membership.drain import replacements_wanted
-from zrun.decisions.job.membership.nodes import DEAD, occupied_nodes
+from zrun.decisions.job.membership.nodes import DEAD, occupied_nodes, unusable_nodes
 from zrun.decisions.job.membership.placement import check_placement
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.membership.size import required_nodes
@@ -96,8 +96,7 @@ class Scheduler:
             # A new launch gives up the previous one's nodes only once it has others, so it must be offered those.
             spares=max(spec.placement.spares, replacements_wanted(state), len(find_missing_nodes(state))),
             exclusion_reason=lambda node: self._exclusion_reason(job, node),
-            # A stuck node has a process that cannot be killed.
-            nodes_to_replace=frozenset(node for node in nodes_in_use if state.nodes[node].stuck),
+            nodes_to_replace=unusable_nodes(state, nodes_in_use),
         )
 
     def _exclusion_reason(self, job: JobRecord, node: str) -> str:

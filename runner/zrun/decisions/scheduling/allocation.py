@@ -36,7 +36,7 @@ class ResourceRequest:
     exclusion_reason: Callable[[str], str] = lambda _node: ""
     """Returns why the job's placement rules exclude a node, or ""."""
     nodes_to_replace: frozenset[str] = frozenset()
-    """Nodes in `nodes_in_use` that must be replaced because they have unkillable processes."""
+    """Nodes in `nodes_in_use` that must be replaced, because they have unkillable processes or were lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ class _Allocator:
     def _grant(self, request: ResourceRequest, node_limit: int, free: Sequence[str] | None = None) -> None:
         """Give the job free nodes until it has `node_limit` usable ones. Prefer the GPUs of an earlier offer."""
         job_nodes = self._nodes_by_job[request.job]
-        # Nodes with unkillable processes stay with the job, but do not count as usable.
+        # These nodes stay with the job, but do not count as usable.
         node_limit += len(request.nodes_to_replace)
         if len(job_nodes) >= node_limit:
             return

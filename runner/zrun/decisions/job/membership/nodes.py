@@ -7,7 +7,7 @@ A node may instead be `silent`: its lease has expired without contact (silence.p
 workers by then, the node is *lost*, and so down too.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from typing import Final
 
@@ -108,12 +108,7 @@ def all_members_satisfy(job: Job, question: str, holds: Callable[[Member], bool]
 
 def occupied_nodes(job: Job) -> dict[str, Devices]:
     """Return the nodes and devices where the job may have live processes, which no other job may use."""
-    current = job.latest_attempt
-    in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
-    devices_by_node: dict[str, Devices] = {}
-    # The job keeps its nodes while it runs or writes a snapshot to disk, and afterwards until its workers are gone.
-    if current is not None and not job.has_ended and (in_use or not current.down):
-        devices_by_node = {assignment.node: assignment.devices for assignment in current.assignments}
+    devices_by_node = _nodes_of_attempt(job)
 
     # Other nodes may still run an older attempt, or have processes that cannot be killed.
     for node in job.nodes.values():
@@ -121,6 +116,26 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
         if alive and node.name not in devices_by_node and not node.silent:
             devices_by_node[node.name] = node.devices
     return devices_by_node
+
+
+def _nodes_of_attempt(job: Job) -> dict[str, Devices]:
+    """The job keeps its nodes while it runs or writes a snapshot to disk, and afterwards until its workers are gone."""
+    current = job.latest_attempt
+    in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
+    if current is None or job.has_ended or (current.down and not in_use):
+        return {}
+    return {assignment.node: assignment.devices for assignment in current.assignments}
+
+
+def unusable_nodes(job: Job, occupied: Iterable[str]) -> frozenset[str]:
+    """Return those of the `occupied` nodes for which the job needs others.
+
+    A stuck node has a process that cannot be killed. A node that an earlier attempt has lost counts as occupied again
+    after each start of the coordinator, for a whole lease, and must not keep its replacement away for that long.
+    """
+    of_attempt = _nodes_of_attempt(job)
+    nodes = (job.nodes[name] for name in occupied)
+    return frozenset(node.name for node in nodes if node.stuck or not (node.fresh or node.name in of_attempt))
 
 
 def unhealthy_members(job: Job) -> dict[str, str]:
