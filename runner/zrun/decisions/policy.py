@@ -40,7 +40,7 @@ class Policy(IntEnum):
     V9 = 9
     """zrun 0.8.0."""
     V10 = 10
-    """The release after 0.8.0."""
+    """zrun 0.9.0."""
 
 
 CURRENT_POLICY: Final = max(Policy)
