@@ -1,4 +1,4 @@
-"""A tiny job with dropout, shuffling and a schedule: `train.py ddp|fsdp|stream|trainer`. It writes weights.json."""
+"""A job with dropout, shuffling and a schedule: `train.py ddp|fsdp|stream|copies|trainer`. It writes weights.json."""
 
 import json
 import os
@@ -48,6 +48,21 @@ class Stream(torch.utils.data.IterableDataset):
         self.position = state["position"]
 
 
+class Lookahead(torch.optim.AdamW):
+    """Its state_dict() lacks the slow weights."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr)
+        self.slow = [weight.detach().clone() for weight in self.param_groups[0]["params"]]
+
+    @torch.no_grad()
+    def step(self):
+        super().step()
+        for weight, slow in zip(self.param_groups[0]["params"], self.slow, strict=True):
+            if self.state[weight]["step"] % 7 == 0:
+                weight.copy_(slow.lerp_(weight, 0.5))
+
+
 def train_with_session(model, data, strategy):
     dist.init_process_group("gloo")
     if strategy == "fsdp":
@@ -56,7 +71,8 @@ def train_with_session(model, data, strategy):
         fully_shard(model, mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
     else:
         model = nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+    optimizer_class = Lookahead if strategy == "copies" else torch.optim.AdamW
+    optimizer = optimizer_class(model.parameters(), lr=0.05)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
     if strategy == "stream":
         loader = torch.utils.data.DataLoader(Stream(data), batch_size=8)
