@@ -621,6 +621,12 @@ def test_stale_rows_cause_no_suspicion() -> None:
     assert Watch(ranks=2).look([inside(0, 9.0), row(1, 9.0)], stale=3.0) == []
 
 
+def test_one_silent_node_is_left_to_its_lease() -> None:
+    watch = Watch(ranks=2)
+    rows = {0: inside(0, 9.0), 1: row(1, 9.0)}
+    assert watch.judge.check_ranks(rows, watch.now + 9.0, {0: 0.0, 1: 9.0}, {0: "a", 1: "b"}, 0) == []
+
+
 def test_proof_sharpens_a_suspicion() -> None:
     watch = Watch(ranks=2)
     assert not watch.named([inside(0, 2.4), row(1, 2.5)]).provable

@@ -310,6 +310,12 @@ def test_a_rule_that_says_restart_overrules_deterministic_and_the_first_match_wi
     assert "restart.rules say restart for exit code 75; crash restart 3 of 5" in job.incidents[2].decision
 
 
+def test_a_rules_regex_also_matches_the_ranks_last_lines() -> None:
+    play = restarting(rules=[Rule("fail", regex="licence has expired")])
+    fails(play, 1, Failure(0, "a", FailureKind.EXITED, 1.0, exit_code=1, last_lines=["the licence has expired"]))
+    assert play.given(After(60.0)).done().state is JobState.FAILED
+
+
 def poisoned(rank: int = 1, batch: str = "e0-s000061-7f3a9c21", step: int = 61, **more: Any) -> Failure:
     return raised(rank, batch=batch, step=step, **more)
 

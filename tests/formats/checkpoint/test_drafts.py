@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.added_files import find_added
 from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.leftovers import list_unfinished
+from zrun.formats.checkpoint.manifest import Manifest
 from zrun.formats.checkpoint.verify import verify
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
@@ -113,6 +115,21 @@ def test_two_commits_at_once_give_one_checkpoint(folder, monkeypatch, rival_is_f
     monkeypatch.setattr(LocalDisk, "create", create_beside_a_rival)
     assert commit(folder) == [7]
     assert len(scan(folder.parent)) == 1
+
+
+def test_a_commit_that_loses_the_race_keeps_the_files_of_the_stored_manifest(folder, monkeypatch):
+    """Two nodes have written rank 1's part, and each commit has seen another one."""
+    shutil.copy(folder / "rank-1.00000001.safetensors", folder / "rank-1.00000002.safetensors")
+
+    def create_after_a_rival(store, path, data):
+        monkeypatch.undo()
+        manifest = Manifest.from_json(data.decode())
+        files = [manifest.files[0], replace(manifest.files[1], path="rank-1.00000002.safetensors")]
+        store.create(path, replace(manifest, files=files).to_json().encode())
+        return store.create(path, data)
+
+    monkeypatch.setattr(LocalDisk, "create", create_after_a_rival)
+    assert commit(folder) == [7]
 
 
 def test_a_writer_removes_no_other_writers_files(folder):

@@ -182,6 +182,24 @@ def test_persistent_workers_keep_what_they_drew_for_batches_that_nobody_read(sto
 
 
 @pytest.mark.long
+class RotatingSampler:
+    """Each epoch begins one sample later."""
+
+    def __init__(self, length):
+        self.order = list(range(length))
+
+    def __iter__(self):
+        self.order.append(self.order.pop(0))
+        return iter(self.order)
+
+
+def test_a_resume_between_two_epochs_restores_the_samplers_attributes():
+    def make():
+        return DataLoader(list(range(BATCHES)), sampler=RotatingSampler(BATCHES), collate_fn=list)
+
+    assert interrupted(make, [BATCHES]) == undisturbed(make)
+
+
 def test_an_evaluation_loader_keeps_its_own_generator():
     options = {"epochs": 3, "limit": 2, "make_held_out": lambda: loader_of(generator=torch.Generator().manual_seed(4))}
     assert interrupted(loader_of, [3], **options) == undisturbed(loader_of, **options)
