@@ -11,7 +11,7 @@ pytestmark = pytest.mark.timeout(1800)
 class Pods:
     """An indexed Job of two pods, which share nothing but a volume for checkpoints."""
 
-    def __init__(self, cluster, name, token=""):
+    def __init__(self, cluster, name, token="", volume="/shared"):
         self.cluster, self.name, self.first = cluster, name, f"{name}-0.{name}.default.svc.cluster.local"
         variables = {
             "PET_NNODES": "2",
@@ -26,7 +26,7 @@ class Pods:
             "image": "zrun:latest",
             "imagePullPolicy": "Never",
             "workingDir": "/tmp",
-            "command": ["zrun", "--set", f"checkpoint.dir=/shared/{name}", "--set", "standby.enabled=false"],
+            "command": ["zrun", "--set", f"checkpoint.dir={volume}/{name}", "--set", "standby.enabled=false"],
             "args": ["/workspace/gated.py"],
             "env": [
                 *({"name": key, "value": value} for key, value in variables.items()),
@@ -81,8 +81,14 @@ def test_the_replacement_of_the_first_pod_resumes_from_the_volume(kubernetes):
     kubernetes.kubectl("delete", "job", "word", "--cascade=foreground")
 
 
-def test_pods_without_a_token_all_refuse_and_say_what_to_add(kubernetes):
-    pods = Pods(kubernetes, "tokenless")
+def test_pods_without_a_token_read_it_in_the_run_on_their_volume(kubernetes):
+    pods = Pods(kubernetes, "sharing")
+    assert kubernetes.until("steps", pods.steps, 300)[0] == 1
+    kubernetes.kubectl("delete", "job", "sharing", "--cascade=foreground")
+
+
+def test_pods_without_a_token_or_a_shared_run_all_refuse_and_say_what_to_add(kubernetes):
+    pods = Pods(kubernetes, "tokenless", volume="/tmp")
     kubernetes.until("both exits", lambda: len(pods.exit_codes()) == 2, 300)
     assert pods.exit_codes() == [4, 4]
     assert all("secretKeyRef" in pods.output(index) for index in (0, 1))
