@@ -116,6 +116,16 @@ def test_a_job_that_started_over_says_so_and_counts_on_no_save():
     assert "may not be exact" not in text
 
 
+def test_a_job_that_went_back_behind_its_newest_save_is_promised_no_step():
+    risk = RiskReported(2, ResumeRisk("checkpoint-not-newest", "a restart loaded /out/step-10"))
+    play = restarted().given(risk, started(2, 10))
+    assert play.job.reason == "attempt 2 resumed at step 10, not from its newest save"
+    play.given(After(10), ScriptSaved(2, ScriptSave(20, "/out/step-20")), verified(2, 21))
+    point = verdict_view(play.given(asks("preempt"), heard("a", "finished", 2)).done())["resume_point"]
+    assert (point["step"], point["obstacle"]) == (0, "older")
+    assert point["text"].startswith("go back to an older checkpoint")
+
+
 def test_a_resume_after_a_warm_up_corrects_the_attempt():
     job = restarted().given(started(2, 20)).done()
     assert job.reason == "attempt 2 resumed at step 20"
