@@ -37,7 +37,7 @@ def measure(case: str) -> tuple[float, float]:
         try:
             (site.volume / "train.sh").write_text(f"echo begun\n{' '.join(LAUNCH)}\n")
             old, first_s = start(site, "box-a", case)
-            old.wait_until("a checkpoint", lambda: any(site.volume.glob("runs/*/checkpoints/step-*/manifest.json")))
+            old.wait_until("a checkpoint", lambda: any(site.volume.glob("runs/*/checkpoints/step-*5/manifest.json")))
             old.kill()
             new, replacement_s = start(site, "box-b", case)
             assert new.steps[0] > 5, new.output
