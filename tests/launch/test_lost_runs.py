@@ -31,18 +31,18 @@ def test_only_a_containers_root_counts(tmp_path, root, users, expected):
 @pytest.mark.parametrize(
     ("mount", "expected"),
     [
-        ("/var/lib/kubelet/pods/7/volumes/kubernetes.io~empty-dir/work /work rw - ext4 /dev/sda1 rw", True),
-        ("/ /work rw - tmpfs tmpfs rw", True),
-        ("/ /work rw - nfs4 server:/export rw", False),
-        ("/of/the/host /work rw - tmpfs tmpfs rw", False),
+        ("/var/lib/kubelet/pods/7/volumes/kubernetes.io~empty-dir/work /project rw - ext4 /dev/sda1 rw", True),
+        ("/ /project rw - tmpfs tmpfs rw", True),
+        ("/ /project rw - nfs4 server:/export rw", False),
+        ("/of/the/host /project rw - tmpfs tmpfs rw", False),
     ],
 )
 def test_a_volume_may_end_with_its_container_too(tmp_path, mount, expected):
     (tmp_path / "self").mkdir()
-    mounts = ["/ / rw - overlay overlay rw", mount, "/data /work/data rw - ext4 /dev/sdb rw"]
+    mounts = ["/ / rw - overlay overlay rw", mount, "/data /project/data rw - ext4 /dev/sdb rw"]
     (tmp_path / "self/mountinfo").write_text("".join(f"2 1 0:1 {line}\n" for line in mounts))
-    assert ends_with_container(Path("/work/runs"), tmp_path) is expected
-    assert not ends_with_container(Path("/work/data/runs"), tmp_path)
+    assert ends_with_container(Path("/project/runs"), tmp_path) is expected
+    assert not ends_with_container(Path("/project/data/runs"), tmp_path)
 
 
 def test_a_chosen_directory_and_further_tasks_get_no_warning(monkeypatch):

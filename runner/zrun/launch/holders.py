@@ -91,7 +91,7 @@ def _look_at_lease(name: Path) -> Status:
     except PermissionError:
         holder = None  # it is another user's, and only the locks can tell
     except OSError as error:
-        # An error is neither a renewal nor silence, so it is timed apart, and the silence begins anew.
+        # An error is neither a renewal nor silence, so it is timed apart, and the silence starts again.
         if name in _sightings:
             _sightings[name].silent_s = 0.0
         if _note(name.parent, "unreadable") is Status.LAPSED:

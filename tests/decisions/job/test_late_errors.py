@@ -1,4 +1,4 @@
-"""A restart is told not to start over only after the script's own error, and only if nobody has asked for it."""
+"""zrun keeps a restart from starting over only after the script's own error, and only if nobody has asked for it."""
 
 import pytest
 from tests.decisions.playbook import After, asks, fails, goes_on, heard, killed, raised, running, spec_of
