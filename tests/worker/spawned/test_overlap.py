@@ -49,6 +49,7 @@ def test_mixed_saves_fill_no_placeholder(tmp_path, monkeypatch, argument, is_app
     ledger = Ledger(tmp_path, 1, 0)
     ledger.append(history.CONCURRENT_GROUPS)
     rank = MagicMock(rank=0, attempt=2, settings=RankSettings(restart_args=[argument]))
+    rank.has_risk.return_value = False
     handover = Handover(rank, ledger, ledger.read(), tmp_path)
     handover.newest = Checkpoint(1, 10, "a.pt", ".", "a.pt", None)
     monkeypatch.setattr(hooks, "current", lambda: MagicMock(handover=handover))
