@@ -62,7 +62,7 @@ def test_a_job_that_goes_back_behind_its_newest_save_is_told_and_keeps_that_save
     goes_back = case.last_start < 90
     (verdict,) = zrun.verdicts()
     assert [risk["code"] for risk in verdict["resume_risks"]] == ["checkpoint-not-newest"] * goes_back
-    assert verdict["script_checkpoint"]["use"] == ("older" if goes_back else "loaded")
+    assert verdict["script_checkpoint"].get("use") == ("older" if goes_back else None)
     for words in ("not from its newest save", "preserved as"):
         assert (words in console) == goes_back, console
     assert (f"attempt 3 resumed at step {case.last_start}, verified" in console) != goes_back

@@ -57,7 +57,8 @@ CASES = {
     "schedule-free": Case("trainer schedule-free"),
     "lookahead": Case("session Slow"),
     "average": Case("session Averaging"),
-    "gradient-buffers": Case("session GradientBuffers --without-copies"),
+    # The audit reports any large tensor that is written in place, even if its values return.
+    "gradient-buffers": Case("session GradientBuffers --without-copies", risks=("state-not-saved",)),
 }
 
 
