@@ -15,6 +15,7 @@ from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act
 from zrun.decisions.hang.patience import full_patience_s, is_adaptive, patience_s
 from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_terms import Activity
+from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.incidents import legacy_waits
 from zrun.decisions.job.incidents.diagnosis import current_incident
@@ -98,7 +99,21 @@ def handle_patience_expired(context: EventContext) -> None:
     incident = current_incident(context.job)
     if context.job.stage in TRAINING and incident is not None and incident.suspicion:
         context.record("patience-over", incident=incident.number)
+        if incident.suspected is not None:
+            incident.suspected = _with_collective_timeout(context, incident.suspected)
         fail_attempt(context)
+
+
+def _with_collective_timeout(context: EventContext, event: Suspected) -> Suspected:
+    """Name `watchdog.collective` if that has set the deadline. The detector would report it only a moment later."""
+    stall = event.stall
+    limit_s = context.spec.watchdog.collective_s
+    if event.timed_out or stall is None or stall.awaited_since is None or limit_s is None:
+        return event
+    if stall.timeout_s != limit_s or context.now < stall.awaited_since + limit_s:
+        return event
+    reason = f"a rank waited in a collective for the whole limit of {format_seconds(limit_s)} (watchdog.collective)"
+    return structs.replace(event, timed_out=True, because=[reason, *event.because])
 
 
 def _close_false_alarm(context: EventContext, event: Suspected, incident: Incident) -> None:
