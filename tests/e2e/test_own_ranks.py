@@ -126,7 +126,7 @@ for rank, (_, tasks) in enumerate(pipes):
 for ours, _ in pipes:
     ours.recv()
 for step in range(1, 61):
-    print(f"step: {step}", flush=True)
+    print(f"step {step}", flush=True)
     time.sleep(0.2)
 threading.Event().wait()
 """
@@ -136,7 +136,7 @@ def test_a_drivers_printed_steps_count_while_its_group_is_idle(folder):
     folder.write("driver.py", DRIVER)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = str(probe.getsockname()[1])
-    options = ("--set", r"watchdog.log_pattern=step: (?P<step>\d+)", "--set", "watchdog.patience=2s")
+    options = ("--set", r"watchdog.log_pattern=step (?P<step>\d+)", "--set", "watchdog.patience=2s")
     folder.type(*options, "--max-restarts", "0", "python", "driver.py", port)
     assert folder.finish() != 0
     faults = [incident for incident in verdict(folder)["incidents"] if not incident["suspicion"]]
