@@ -100,7 +100,9 @@ class SpawnedGroup:
         """Whether the script has gone on to other work, so that the group can be forgotten."""
         if self.has_failed or not self.script.alive or Flag.FINISHED in self.script.flags:
             return False  # the attempt is ending, and its report needs the group
-        if not self.includes_script and last_step(self.script) > self.script_step:
+        # A printed step may be that of the group's own work.
+        is_printed = self.script.heartbeat is not None and self.script.heartbeat.is_step_printed
+        if not self.includes_script and not is_printed and last_step(self.script) > self.script_step:
             return True  # the script now trains by itself
         if self.includes_script and _is_waiting(self.script):
             return False  # the script may be waiting for a member that has exited

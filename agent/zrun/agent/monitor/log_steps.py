@@ -101,6 +101,7 @@ def _with_printed_step(heartbeat: HeartbeatState, printed: _PrintedStep) -> Hear
         phase=phase,
         step=printed.step,
         completed_step=printed.step,
+        is_step_printed=True,
         step_s=printed.step_s,
         progress_count=heartbeat.progress_count + printed.changes,
         progress_at=max(heartbeat.progress_at, printed.at),

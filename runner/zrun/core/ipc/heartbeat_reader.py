@@ -80,6 +80,8 @@ class HeartbeatState:
     loader: LoaderInfo | None = None
     worked_at: float = 0.0
     """Added by the agent: when the process last showed work after its script had ended."""
+    is_step_printed: bool = False
+    """The agent has read the step from the output, through `watchdog.log_pattern`."""
     has_left_newest_collective: bool = False
     """The rank has left its newest collective, though an older one of another group may still be pending."""
     meeting_position: MeetingPosition | None = None
