@@ -52,6 +52,7 @@ CASES = [
     Case("comment-after-inexact-resume", "plain --carry", (COMMENT,), faults=(15, 25)),
     Case("comment-session", "session", (COMMENT,), options=FROM_DISK),
     Case("comment-dated-trainer", "trainer --dated", (COMMENT,)),
+    Case("comment-random-folder-trainer", "trainer --random-folder", (COMMENT,), options="--max-restarts 1"),
     Case("comment-lightning", "lightning", (COMMENT,)),
     Case("repair", "plain --broken-evaluation", (REPAIR,)),
     Case("repair-augmented", "plain --augment --broken-evaluation", (REPAIR,)),

@@ -22,6 +22,7 @@ parser.add_argument("--augment", action="store_true", help="in the loader's work
 parser.add_argument("--noise", action="store_true", help="from a generator of the script's, which it does not save")
 parser.add_argument("--carry", action="store_true", help="a state from step to step, which the script does not save")
 parser.add_argument("--dated", action="store_true")
+parser.add_argument("--random-folder", action="store_true")
 parser.add_argument("--broken-evaluation", action="store_true", help="the fault, in the place of the kill")
 parser.add_argument("--resume")
 args = parser.parse_args()
@@ -30,6 +31,8 @@ STEPS = 40
 SAVE_STEPS = 10
 BATCH = 4
 out = Path(OUT, time.strftime("%Y%m%d-%H%M%S") if args.dated else "")
+if args.random_folder:
+    out /= os.urandom(8).hex()
 out.mkdir(parents=True, exist_ok=True)
 
 

@@ -46,7 +46,11 @@ class RunCheck:
         """Check the output folder, and remember the earlier settings for `compare_settings`."""
         self._earlier_settings = interrupted.settings
         before = interrupted.call
-        if not call_matching.is_same_folder(call, before, time.time()):
+        if call_matching.is_same_folder(call, before, time.time()):
+            return
+        # A script may draw a new name at each start, so an edit explains the folder only if it spells that name.
+        new_names = set(Path(call.directory).parts) - set(Path(before.directory).parts)
+        if self._auto_resume_marker or edits_of(self._rank).spell_any(new_names):
             self._end_if_unintended(f"the output folder was {before.directory}, not {call.directory}")
 
     def compare_settings(self, now: Mapping[str, str], warning: str) -> None:

@@ -7,8 +7,10 @@ script_saves/foreign_files.py.
 An edit is *accepted* once the user has started the job with it, or has allowed it with `--allow-changed code`.
 """
 
+import os
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -65,6 +67,15 @@ class Edits:
         if not self.is_automatic_restart or "code" in settings.allow_changed:
             return []
         return self._files_since(settings.requested_attempt)
+
+    def spell_any(self, names: Collection[str]) -> bool:
+        """Whether a file with an edit that is not accepted contains one of the names."""
+        for file in self.unaccepted():
+            with suppress(OSError):
+                content = Path(file).read_bytes()
+                if any(os.fsencode(name) in content for name in names):
+                    return True
+        return False
 
     def are_unaccepted_since(self, attempt: int) -> bool:
         """Whether files were edited since `attempt`, and no accepted edit can explain a difference from it."""
