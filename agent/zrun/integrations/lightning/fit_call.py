@@ -112,11 +112,13 @@ def _restore(original: Callable[..., Any], connector: Any, /, *args: Any, **kwar
         return original(connector, *args, **kwargs)
     # ZrunCallback's choice of a checkpoint is collective, and the script has asked for it.
     fit.guards.checkpoints.is_restoring |= fit.has_callback
-    return fit.guards.checkpoints.around(partial(_choose, fit))(original, connector, *args, **kwargs)
+    # `_choose` gets a wrapper of `original`, which hides its parameters.
+    return fit.guards.checkpoints.around(partial(_choose, fit, original))(original, connector, *args, **kwargs)
 
 
 def _choose(
     fit: FitCall,
+    method: Callable[..., Any],
     original: Callable[..., Any],
     connector: Any,
     /,
@@ -124,7 +126,7 @@ def _choose(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    """Choose what the fit resumes from, and have Lightning load that."""
+    """Choose what the fit resumes from, and have Lightning's `method` load that, by way of `original`."""
     trainer = connector.trainer
     # Lightning saves neither the generators nor the loader's position. ZrunCallback makes up for both.
     lacks = Lack.NOTHING if fit.has_callback else Lack.POSITION
@@ -159,7 +161,7 @@ def _choose(
         return original(connector, checkpoint_path, *args, **kwargs)
 
     # One of this job's checkpoints is chosen, and replaces the script's `ckpt_path`.
-    bound = inspect.signature(original).bind(connector, source.checkpoint, *args, **kwargs)
+    bound = inspect.signature(method).bind(connector, source.checkpoint, *args, **kwargs)
     if "weights_only" in bound.signature.parameters and bound.arguments.get("weights_only") is None:
         bound.arguments["weights_only"] = False  # this job wrote the file, and hyperparameters may be any objects
     return original(*bound.args, **bound.kwargs)
