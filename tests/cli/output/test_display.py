@@ -2,6 +2,8 @@
 
 import io
 
+import pytest
+
 from zrun.cli.output.display import Display
 from zrun.cli.output.rank_output import RankLines
 from zrun.decisions.views.decoding import decode_status
@@ -47,3 +49,18 @@ def test_a_large_backlog_is_shown_before_the_next_attempt(make_run, write_log):
     while lines := list(reader.read_new_lines()):
         steps += [line["step"] for line in lines]
     assert steps == list(range(15))
+
+
+@pytest.mark.parametrize("show", [Display.message, Display.say_once])
+def test_a_quoted_error_does_not_control_the_terminal(show, capsys, monkeypatch):
+    """The error of `torch.load` has bold words, and a headline cuts it off among them."""
+    show(Display(), "UnpicklingError: two options, \x1b[1mdo those\x1b[2J …\n  hint: none")
+    assert capsys.readouterr().err == "zrun: UnpicklingError: two options, do those\\x1b[2J …\n  hint: none\n"
+
+    terminal = Terminal()
+    monkeypatch.setattr("sys.stdout", terminal)
+    monkeypatch.setattr("sys.stderr", terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    show(Display(), "\x1b[1mdo those …")
+    assert "do those …\x1b[0m" in terminal.getvalue()

@@ -47,14 +47,14 @@ class Display:
             self.output_passthrough.say(text, style)
 
     def message(self, text: str, style: str | None = None) -> None:
-        """Show a line with zrun's prefix."""
-        self.say(f"zrun: {text}", style)
+        """Show a line with zrun's prefix. It may quote a script's error, with any character in it."""
+        self.say(f"zrun: {console.escape_control_characters(text)}", style)
 
     def say_once(self, text: str) -> None:
         """Show a message unless it was shown before."""
         if (key := notice_key(text)) not in self.shown_notices:
             self.shown_notices.add(key)
-            self.say(f"zrun: {text}", "yellow")
+            self.message(text, "yellow")
 
     def _is_passing_through(self) -> bool:
         """Whether the ranks' output already reaches the terminal, so that showing their logs would repeat it."""
