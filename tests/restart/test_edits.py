@@ -76,6 +76,13 @@ def test_another_loss_ends_neither_an_unedited_restart_nor_an_accepted_edit(begi
     assert second.outcome[2] == ["loss-differs"]
 
 
+def test_another_loss_is_only_reported_if_the_job_asks_for_restarts(begin):
+    train(begin(1, restarts_requested=True), 1, 8)
+    second = begin(2, restarts_requested=True)
+    train(second, 6, 8, weight=2.0)
+    assert second.outcome[2] == ["loss-differs"]
+
+
 def test_an_edit_that_keeps_the_loss_is_verified(begin):
     train(begin(1), 1, 8)
     second = begin(2)

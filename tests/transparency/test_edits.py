@@ -37,10 +37,10 @@ class Case:
 
 # fmt: off
 CASES = [
-    Case("target", "plain", (TARGET,), "step 11 now has a loss of", "--max-restarts 3"),
+    Case("target", "plain", (TARGET,), "step 11 now has a loss of"),
     Case("target-accelerate", "accelerate", (TARGET,), "step 11 now has a loss of"),
     Case("target-session", "session", (TARGET,), "step 11 now has a loss of", FROM_DISK),
-    Case("rate-trainer", "trainer", (RATE,), "learning_rate was 0.05, not 0.01"),
+    Case("rate-trainer", "trainer", (RATE,), "learning_rate was 0.05, not 0.01", "--max-restarts 3"),
     Case("folder-trainer", "trainer", (FOLDER,), "the output folder was"),
     Case("rate-lightning", "lightning", (RATE,), "lr of"),
     Case("folder-lightning", "lightning", (FOLDER,), "the output folder was"),
@@ -49,6 +49,7 @@ CASES = [
     Case("comment", "plain", (COMMENT,)),
     Case("comment-augmented", "plain --augment", (COMMENT,)),
     Case("comment-own-generator", "plain --noise", (COMMENT,)),
+    Case("comment-inexact-resume", "plain --carry", (COMMENT,), options="--max-restarts 1"),
     Case("comment-after-inexact-resume", "plain --carry", (COMMENT,), faults=(15, 25)),
     Case("comment-session", "session", (COMMENT,), options=FROM_DISK),
     Case("comment-dated-trainer", "trainer --dated", (COMMENT,)),

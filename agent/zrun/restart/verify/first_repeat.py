@@ -2,6 +2,9 @@
 
 Only the first repeated step counts. Its loss follows from the saved weights alone, whereas later ones also depend on
 what many scripts do not restore, such as a scheduler.
+
+A state that the script does not save, such as a recurrent model's, changes that loss too. So the check never ends a job
+that asks for restarts, which would go on without zrun.
 """
 
 import math
@@ -28,6 +31,7 @@ class FirstRepeat:
 
     def __init__(self, rank: RankContext) -> None:
         self._edits = edits_of(rank)
+        self._may_end_job = not rank.settings.restarts_requested
         self._own_generators: OwnGenerators | None = None
 
     def note_generators(self) -> None:
@@ -55,7 +59,7 @@ class FirstRepeat:
         if not is_equal or self._own_generators is None or self._own_generators.were_used():
             return
         has_differed_before = any(entry["event"] == _LOSS_DIFFERED for entry in self._edits.read_ledger())
-        if self._edits.are_unaccepted_since(attempt) and not has_differed_before:
+        if self._may_end_job and self._edits.are_unaccepted_since(attempt) and not has_differed_before:
             self._edits.end_job(f"step {now.step} now has a loss of {new:.4g} instead of {old:.4g} on the same data")
 
 

@@ -86,6 +86,8 @@ class RankSettings:
     """The latest attempt that the user has requested, or 0 if unknown. All later ones are automatic restarts."""
     late_error: list[int] = field(default_factory=list)
     """An attempt and a step, or empty. If the script has saved its weights there, this attempt must not start over."""
+    restarts_requested: bool = False
+    """The job asks for restarts, so it would go on after a fault without zrun too."""
 
     def to_json(self) -> str:
         fields = asdict(self)
