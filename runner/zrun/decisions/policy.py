@@ -41,6 +41,8 @@ class Policy(IntEnum):
     """zrun 0.8.0."""
     V10 = 10
     """zrun 0.9.0."""
+    V11 = 11
+    """zrun 0.10.0."""
 
 
 CURRENT_POLICY: Final = max(Policy)
