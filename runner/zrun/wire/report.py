@@ -53,7 +53,7 @@ class Doing(StrEnum):
 
 
 class Wait(StrEnum):
-    """What a stalled rank waits for. All but the last three are waits on purpose."""
+    """What a stalled rank waits for. All but the last four are waits on purpose."""
 
     LISTENS = "listens"
     """It is a server that waits for a connection."""
@@ -62,10 +62,14 @@ class Wait(StrEnum):
     """It keeps sleeping and waking up, as in a loop that waits for a file."""
     CHILD = "child"
     """It has started a process, which may work elsewhere, as ssh or `sbatch --wait` do."""
+    TRAFFIC = "traffic"
+    """Its threads or children use the network steadily, but too little for work, as a pool of slow requests does."""
     JOINS = "joins"
     """It waits in torch's store for the other members of a new process group."""
     BLOCKED = "blocked"
     """It is blocked in a file system."""
+    UNINTERRUPTIBLE = "uninterruptible"
+    """A thread is in state D, with no sign of a file system. It may also be stuck in a driver, such as the GPU's."""
     LOCKED = "locked"
     """It waits for a batch, and every thread of a loader worker waits for a lock."""
 
