@@ -10,6 +10,9 @@ from tests.worker.stage import until
 from zrun.agent.monitor import loader_stacks
 from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.host import procfs, syscalls
+from zrun.state.loaders import worker_reports
+
+QUEUES = "/usr/lib/python3.11/multiprocessing/queues.py"
 
 SCRIPT = """
 import ctypes, multiprocessing, pathlib, signal, sys, threading
@@ -89,3 +92,24 @@ def test_a_worker_that_is_stuck_in_a_library_shows_the_librarys_line():
         '  File "/env/site-packages/torch/utils/data/_utils/worker.py", line 358 in _worker_loop\n'
     )
     assert loader_stacks.busy_line([stack], UserCode()) == ("/env/site-packages/av/video.py", 7)
+
+
+@pytest.mark.parametrize("frame", ['  File "{0}", line 7 in {1}\n', "    {1} ({0}:7)\n"], ids=["dump", "py-spy"])
+@pytest.mark.parametrize(
+    "stuck_in",
+    [
+        [("/job/data.py", "__getitem__"), ("/env/site-packages/torch/utils/data/_utils/fetch.py", "fetch")],
+        [(QUEUES, "get"), ("/job/data.py", "get"), ("/env/site-packages/torch/utils/data/_utils/fetch.py", "fetch")],
+        [("/job/data.py", "state_dict"), (worker_reports.__file__, "_guarded"), (worker_reports.__file__, "get")],
+    ],
+    ids=["a sample", "the dataset's own queue", "a state that zrun asked for"],
+)
+def test_workers_that_wait_through_zruns_queue_do_not_outvote_a_stuck_one(frame, stuck_in):
+    def stack(calls):
+        loop = ("/env/site-packages/torch/utils/data/_utils/worker.py", "_worker_loop")
+        return "".join(frame.format(*call) for call in [*calls, loop])
+
+    idle = [("/usr/lib/python3.11/selectors.py", "select"), (QUEUES, "get"), (worker_reports.__file__, "get")]
+    stacks = [stack(idle), stack(idle), stack(idle), stack(stuck_in)]
+    assert loader_stacks.busy_line(stacks, UserCode()) == ("/job/data.py", 7)
+    assert "3 loader workers idle" in loader_stacks.format_workers(stacks)

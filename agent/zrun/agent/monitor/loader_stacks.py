@@ -12,10 +12,11 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from zrun.core.diagnosis.user_code import UserCode, frames_in
+from zrun.core.diagnosis.user_code import UserCode, frames_in, functions_in
 from zrun.core.host import procfs, syscalls
 
 WORKER_SIGNAL: Final = signal.SIGURG
@@ -62,9 +63,14 @@ def busy_line(stacks: Sequence[str], users: UserCode) -> tuple[str, int] | None:
 
 def _is_idle(stack: str) -> bool:
     """Whether the worker's loop only waits for its next task."""
-    files = [file for file, _ in frames_in(stack)]
     # The last frame is the worker's loop, so the one before it is what that loop has called.
-    return len(files) < 2 or files[-2].endswith("multiprocessing/queues.py")
+    calls = functions_in(stack)[-2::-1]
+    if not calls:
+        return True
+    # A proxy for the queue, such as that of `zrun.state.loaders.worker_reports`, passes the call on by the same name.
+    _, method = calls[0]
+    passed_on = takewhile(lambda call: call[1] == method, calls)
+    return any(file.endswith("multiprocessing/queues.py") for file, _ in passed_on)
 
 
 def _own_frames(dump: str) -> str:
