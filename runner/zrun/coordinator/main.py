@@ -51,7 +51,14 @@ def run_coordinator(config: CoordinatorConfig, routers: RouterFactories = ()) ->
             _close_token(RunFolder(config.state_dir), log)
         token = RunFolder(config.state_dir).token
         listener = Listener(
-            config.host, config.port, token, config.tls, log, plain_http=config.plain_http, aliases=config.aliases
+            config.host,
+            config.port,
+            token,
+            config.tls,
+            log,
+            plain_http=config.plain_http,
+            aliases=config.aliases,
+            is_of_run=config.embedded is not None,
         )
         with contextlib.closing(listener):
             # A coordinator that has lost the lead becomes a follower, and may lead again later.
@@ -133,6 +140,7 @@ async def _serve_guest(host: Coordinator, routers: RouterFactories, guest: Guest
             log,
             plain_http=config.plain_http,
             aliases=config.aliases,
+            is_of_run=True,
         )
         opened.callback(listener.close)
         return Coordinator(config, listener, None, log, opened)

@@ -83,18 +83,19 @@ def test_a_file_system_may_give_this_users_files_another_owner(tmp_path):
     """As under root squash, this process is root while its files are not."""
     (tmp_path / "export").mkdir()
     os.chown(tmp_path / "export", OTHER, OTHER)
-    real = tempfile.TemporaryFile
+    real = os.open
 
-    def squashed(**options):
-        file = real(**options)
-        os.fchown(file.fileno(), OTHER, OTHER)
-        return file
+    def squashed(path, flags, mode=0o777):
+        handle = real(path, flags, mode)
+        if flags & os.O_RDWR:
+            os.fchown(handle, OTHER, OTHER)
+        return handle
 
     file = folders(tmp_path / "export", run=0o700)
     for path in (file, file.parent):
         os.chown(path, OTHER, OTHER)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(tempfile, "TemporaryFile", squashed)
+        patch.setattr(os, "open", squashed)
         assert (trust.why_untrusted(file), trust.describe_foreign_ownership(file.parent), trust.read_own(file)) == (
             "",
             "",

@@ -25,9 +25,12 @@ from structlog.typing import FilteringBoundLogger
 
 from zrun.coordinator.server.auth import is_loopback
 from zrun.coordinator.server.tokens import Keys
+from zrun.core.auth.exposed_token import locate_token
 from zrun.core.errors import LaunchError, UsageError, ZrunError
 from zrun.core.host.atomic_files import create_exclusive
 from zrun.core.host.ports import describe_holder
+from zrun.core.host.trust import is_own
+from zrun.core.run_dir import RunFolder
 from zrun.wire.frames import LARGEST_UP
 
 MAX_OPEN_FILES: Final = 1 << 17
@@ -68,7 +71,8 @@ class Listener:
     """Listens from construction until `close()`. Clients wait in the backlog until a server runs.
 
     `tls` has the files of the certificate and its key. Without them, only a loopback `host` is accepted, unless
-    `plain_http` is set. `aliases` are other names or addresses under which clients reach this host.
+    `plain_http` is set. `aliases` are other names or addresses under which clients reach this host. `is_of_run` is set
+    for a run's own coordinator; see `read_token`.
     """
 
     def __init__(
@@ -81,6 +85,7 @@ class Listener:
         *,
         plain_http: bool,
         aliases: tuple[str, ...] = (),
+        is_of_run: bool = False,
     ) -> None:
         if not is_loopback(host) and not plain_http and tls is None:
             raise UsageError(
@@ -92,8 +97,8 @@ class Listener:
         self.aliases = aliases
         self._log = log
         self._certificate = Certificate(*tls) if tls else None
-        self._token_file = token_file
-        self.token = read_token(token_file)
+        self._read_token = partial(read_token, token_file, is_of_run=is_of_run)
+        self.token = self._read_token()
         self.keys = Keys(self.token)
         """Verifies the credentials of requests."""
         self._socket = bind(host, port)
@@ -142,7 +147,7 @@ class Listener:
     def reload(self) -> None:
         """Reload the token and certificate, keeping the old value of either if it cannot be read."""
         try:
-            self.token = read_token(self._token_file)
+            self.token = self._read_token()
             self.keys.replace(self.token)
             self._log.info("token reloaded", why="SIGHUP")
         except (ZrunError, OSError) as error:
@@ -222,8 +227,13 @@ def bind(host: str, port: int) -> socket.socket:
     return sock
 
 
-def read_token(path: Path) -> str:
-    """Read the token file, creating it if needed. Raises ZrunError if it is invalid or not private."""
+def read_token(path: Path, *, is_of_run: bool = False) -> str:
+    """Read the token file, creating it if needed. Raises ZrunError if it is invalid or not private.
+
+    A run's token is judged as its directory is, so it may have the owner to which the file system maps this user.
+    """
+    if is_of_run:
+        path = locate_token(RunFolder(path.parent))
     with contextlib.suppress(FileExistsError):
         create_exclusive(path, (secrets.token_hex(32) + "\n").encode())
     handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -231,7 +241,10 @@ def read_token(path: Path) -> str:
         status = os.fstat(file.fileno())
         token = file.read(4096).strip()
 
-    if status.st_uid != os.geteuid() or status.st_mode & 0o077:
+    if not (is_own(path, status) if is_of_run else status.st_uid == os.geteuid()):
+        hint = "remove it, or use a directory in which your files belong to you"
+        raise ZrunError(f"{path} belongs to another user (uid {status.st_uid})", hint)
+    if status.st_mode & 0o077:
         raise ZrunError(f"{path} is readable by other users", f"chmod 600 {path}")
     if len(token) < 16 or not token.isascii() or not token.isprintable():
         raise ZrunError(f"{path} does not contain a valid token", f"remove it to generate a new one: rm {path}")

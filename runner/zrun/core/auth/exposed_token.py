@@ -17,9 +17,23 @@ def _marker(folder: RunFolder) -> Path:
     return folder.root / "token-exposed"
 
 
+def linked_token_name(folder: RunFolder) -> str:
+    """The name of a token's file outside the run directory. On a volume that maps users, `token` may link to it."""
+    return f"{folder.job}.token"
+
+
+def locate_token(folder: RunFolder) -> Path:
+    """Return the file that holds the token. A link to any file of another name is not followed."""
+    with suppress(OSError):
+        target = folder.token.readlink()
+        if target.is_absolute() and target.name == linked_token_name(folder):
+            return target
+    return folder.token
+
+
 def _is_open_to_others(folder: RunFolder) -> bool:
     with suppress(FileNotFoundError):  # the coordinator creates one
-        return bool(folder.token.lstat().st_mode & 0o077)
+        return bool(locate_token(folder).lstat().st_mode & 0o077)
     return False
 
 
@@ -43,10 +57,10 @@ def replace_token(folder: RunFolder, token: str = "") -> None:
 
 def close_token(folder: RunFolder) -> bool:
     """Make an exposed token private again without changing it. Return whether it was exposed."""
-    if not _is_open_to_others(folder) or folder.token.is_symlink():
+    if not _is_open_to_others(folder) or locate_token(folder).is_symlink():
         return False
     with suppress(OSError):  # a full disk must not keep the coordinator from its job
         _marker(folder).touch(0o600)
     with suppress(OSError):  # the coordinator then refuses the token
-        folder.token.chmod(0o600)
+        locate_token(folder).chmod(0o600)
     return True

@@ -30,6 +30,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.host.private_files import open_plain
+from zrun.core.host.probe_files import stat_new_file
 from zrun.core.host.procfs import read_or_empty
 
 _UID_MAP: Final = Path("/proc/self/uid_map")
@@ -79,7 +80,7 @@ def why_untrusted(path: Path, *, exported: bool = False, missing_ok: bool = Fals
         is_home_or_above = not is_target and place in folders_to_home
         # In a user namespace, a folder such as /usr has an unmapped owner, although it is root's.
         has_excused_owner = is_home_or_above or (not is_target and _is_unmapped(status.st_uid))
-        if not has_excused_owner and not _is_own(place, status):
+        if not has_excused_owner and not is_own(place, status):
             return f"{place} belongs to another user"
 
         # A folder such as /tmp may be on the way to the path, although everybody can write to it.
@@ -97,7 +98,7 @@ def why_not_private(folder: Path) -> str:
         return f"{folder}: {error.strerror}"
     if not stat.S_ISDIR(status.st_mode):
         return f"{folder} is not a directory"
-    if not _is_own(folder, status) or not os.access(folder, os.X_OK):
+    if not is_own(folder, status) or not os.access(folder, os.X_OK):
         return f"{folder} belongs to another user"
     return f"{folder} is open to other users" if status.st_mode & 0o077 else ""
 
@@ -109,11 +110,11 @@ def describe_foreign_ownership(folder: Path) -> str:
     """
     with suppress(OSError):  # what cannot be listed cannot be loaded either
         # If the folder is a link, both the link and its target must be this user's.
-        if not _is_own(folder, folder.lstat()) or not _is_own(folder, folder.stat()):
+        if not is_own(folder, folder.lstat()) or not is_own(folder, folder.stat()):
             return f"{folder} belongs to another user"
         for entry in folder.iterdir():
             with suppress(FileNotFoundError):
-                if not _is_own(entry, entry.lstat()):
+                if not is_own(entry, entry.lstat()):
                     return f"{entry} belongs to another user"
     return ""
 
@@ -124,7 +125,7 @@ def open_own(path: Path) -> int:
     The open file is checked, so no folder above it has to be trusted. Raises UntrustedError or another OSError.
     """
     handle = open_plain(path)
-    if not _is_own(path, os.fstat(handle)):
+    if not is_own(path, os.fstat(handle)):
         os.close(handle)
         raise UntrustedError(f"{path} belongs to another user")
     return handle
@@ -187,7 +188,7 @@ def _is_in_shared_folder(home: Path) -> bool:
     return True
 
 
-def _is_own(path: Path, status: os.stat_result) -> bool:
+def is_own(path: Path, status: os.stat_result) -> bool:
     """Whether the owner is this user, root, or the user to which the file system maps this one."""
     if status.st_uid in (os.geteuid(), 0):
         return True
@@ -197,8 +198,8 @@ def _is_own(path: Path, status: os.stat_result) -> bool:
 
 def _owner_of_new_files(folder: Path, device: int) -> int | None:
     """Return the owner that this user's files get on a file system, or None if none can be created in `folder`."""
-    with suppress(OSError), tempfile.TemporaryFile(dir=folder) as probe:
-        status = os.fstat(probe.fileno())
+    with suppress(OSError):
+        status = stat_new_file(folder)
         return status.st_uid if status.st_dev == device else None
     return None
 

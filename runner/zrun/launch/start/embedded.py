@@ -34,7 +34,7 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.same_command import Command
-from zrun.launch.start.access_token import secure_token
+from zrun.launch.start.access_token import place_token, secure_token
 from zrun.launch.start.checkpoint_dir import check_checkpoints, check_not_in_use
 from zrun.launch.start.continued import continue_run
 from zrun.launch.start.plan_check import check_plan
@@ -109,6 +109,10 @@ def prepare_run(
         _record_launch(origin, folder, choice, is_new=is_new)
         _register(spec, folder, observer, keeps_place=is_same_slurm_job)
 
+        token_warning = place_token(folder, spec, backend)
+        # A command says it for all its launches, and the first task of srun for all tasks.
+        if token_warning and observer.host is None and slurm_runs.own_task_number(spec) in ("", "0"):
+            say(f"zrun: warning: {token_warning}")
         _print_notices(spec, folder, backend)
         check_plan(spec, folder, here=is_local)  # prints the warnings of `zrun plan`
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from zrun.client import slurm_record
 from zrun.client.stored import read_supervisor
+from zrun.core.auth.exposed_token import locate_token
 from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_stat
 from zrun.core.run_dir import RunFolder
@@ -22,8 +23,9 @@ def hold_lock(folder: RunFolder) -> int:
     """Lock supervisor.lock and return the descriptor. Raises BlockingIOError if another supervisor is running."""
     handle = os.open(folder.supervisor_lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     locks.lock_within(handle, fcntl.LOCK_EX, folder.root, LOCK_S)  # a command may be probing the lock
-    os.ftruncate(handle, 0)
-    os.write(handle, f"{os.getpid()}\n".encode())
+    # The pid is only for people to read. s3fs may answer the truncation of a new file with ENOENT.
+    with contextlib.suppress(OSError):
+        os.ftruncate(handle, os.write(handle, f"{os.getpid()}\n".encode()))
     return handle
 
 
@@ -52,8 +54,9 @@ class LaunchFiles:
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder
         self._contents: dict[Path, bytes] = {}
+        self._token_file = locate_token(folder)
         paths = (folder.gitignore, folder.job_yaml, folder.spec_json, folder.plan, folder.slurm_job)
-        for path in (*paths, slurm_record.locate(folder), backend.backend_path(folder), folder.token):
+        for path in (*paths, slurm_record.locate(folder), backend.backend_path(folder), self._token_file):
             with contextlib.suppress(OSError):  # not every launch writes them all
                 self._contents[path] = path.read_bytes()
 
@@ -65,3 +68,5 @@ class LaunchFiles:
         for path, data in self._contents.items():
             if not path.exists():
                 atomic_files.write_bytes(path, data)
+        if self._token_file != self._folder.token and not os.path.lexists(self._folder.token):
+            self._folder.token.symlink_to(self._token_file)

@@ -41,6 +41,7 @@ from zrun.launch.choice.resuming import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options
+from zrun.launch.start.access_token import place_token
 from zrun.launch.start.continued import prepare_resume
 from zrun.launch.start.embedded import hand_over, make_starter
 from zrun.launch.stop_requests import to_numbers
@@ -220,6 +221,8 @@ def _prepare_here(
     with ExitStack() as on_error:
         on_error.callback(lease.release)
         prepare_resume(folder, spec_json, rollback, fenced="Slurm" if is_fenced else "")
+        if token_warning := place_token(folder, spec_from_dict(spec_json), backend):
+            console.say(f"zrun: warning: {token_warning}")
         runs.move_to_slurm_job(folder)
         slurm_runs.begin(folder)
         write_backend(folder, backend)
