@@ -25,7 +25,7 @@ from typing import Final
 from zrun.client.lookup import coordinator_responds, is_supervised
 from zrun.client.stored import read_launches, read_state, read_supervisor
 from zrun.core.errors import UsageError
-from zrun.core.host import lease
+from zrun.core.host import lease, locks
 from zrun.core.host.lease import Holder
 from zrun.core.host.procfs import is_alive
 from zrun.core.run_dir import RunFolder
@@ -148,10 +148,15 @@ def _is_locked(folder: RunFolder, names: LeaseNames) -> bool:
     if holder.host == read_supervisor(folder)["host"]:
         return False
     try:
-        with names.of_checkpoints.with_name(COMMAND_LOCK).open("r+b") as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        handle = os.open(names.of_checkpoints.with_name(COMMAND_LOCK), os.O_RDWR | os.O_CLOEXEC)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         return isinstance(error, BlockingIOError)
+    finally:
+        locks.close(handle)
     return False
 
 

@@ -114,7 +114,7 @@ def launch_lock(runs: Path, task: str = "") -> Iterator[None]:
 
         def open_lock(path: Path, flags: int) -> int:
             handle = os.open(path, flags | os.O_CLOEXEC, 0o600)
-            handles.callback(os.close, handle)
+            handles.callback(locks.close, handle)
             return handle
 
         try:

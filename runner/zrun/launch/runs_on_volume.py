@@ -5,13 +5,13 @@ record of the script's own saves. So a replacement container needs the whole run
 """
 
 import fcntl
-import tempfile
 from pathlib import Path
 
 from zrun.client.stored import read_spec, read_state
 from zrun.core.errors import UsageError
 from zrun.core.host import locks
 from zrun.core.host.file_system import ends_with_container
+from zrun.core.host.probe_files import named_probe
 from zrun.core.host.procfs import list_or_empty
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.host.trust import describe_foreign_ownership
@@ -60,9 +60,9 @@ def _can_hold_runs(folder: Path) -> bool:
     """Try whether the place has locks and keeps a token private, which a mounted bucket or an SMB share may not."""
     try:
         make_shared_folder(folder.parent)
-        with tempfile.NamedTemporaryFile(dir=folder if folder.is_dir() else folder.parent, prefix=".probe-") as probe:
-            locks.lock(probe.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB, folder)
-            is_private = not Path(probe.name).stat().st_mode & 0o077
+        with named_probe(folder if folder.is_dir() else folder.parent) as (handle, path):
+            locks.lock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB, folder)
+            is_private = not path.stat().st_mode & 0o077
     except (OSError, UsageError):
         return False
     # Another user's run cannot be continued in place, but can be adopted from its checkpoints.

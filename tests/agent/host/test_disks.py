@@ -1,12 +1,15 @@
 """Detecting and describing full disks."""
 
+import errno
 import os
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from zrun.agent.host import health
 from zrun.agent.host.health import full_disks
 
 
@@ -31,6 +34,10 @@ def test_inode_exhaustion_is_reported_only_if_the_disk_counts_inodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "statvfs", lambda _: disk(200, inodes_free=0))
+    assert full_disks([tmp_path]) == [], "rclone reports that, and still creates files"
+    monkeypatch.setattr(health, "stat_new_file", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    assert full_disks([tmp_path]) == []
+    monkeypatch.setattr(health, "stat_new_file", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     assert full_disks([tmp_path]) == [f"{mount_point(tmp_path)} (no inodes free of 1000)"]
     monkeypatch.setattr(os, "statvfs", lambda _: disk(200, inodes=0, inodes_free=0))
     assert full_disks([tmp_path]) == []

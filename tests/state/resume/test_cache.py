@@ -179,7 +179,7 @@ def test_a_full_disk_ends_the_cache_while_it_lasts(start, monkeypatch, error, fu
     job = start()
     job.save(5)
     monkeypatch.setattr(pruning, "make_control_dir", over_quota)
-    monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
+    monkeypatch.setattr(failed_writes, "unnamed_probe", over_quota)
     (wrapped := RuntimeError("the save failed")).__cause__ = error
     room.make_room(wrapped)
     assert job.steps() == ([] if full else [5])
@@ -228,7 +228,7 @@ def test_the_agent_spares_one_that_was_pinned_meanwhile(start):
 def test_a_save_that_did_not_fit_stops_the_timed_ones_and_keeps_its_predecessor(start, monkeypatch):
     job = start()
     job.save(5)
-    monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
+    monkeypatch.setattr(failed_writes, "unnamed_probe", over_quota)
     job.cache.save_ended(SaveOutcome(9, None, 0.0, error=DiskFullError("disk full")))
     assert (job.steps(), job.cache.check_disk_room()) == ([5], False)
 
@@ -272,7 +272,7 @@ def test_timed_checkpoints_resume_once_a_probe_fits(start, monkeypatch, capsys):
     job = start()
     for _ in range(2):
         with monkeypatch.context() as full:
-            full.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
+            full.setattr(failed_writes, "unnamed_probe", over_quota)
             room.make_room(QUOTA)
             assert not job.cache.check_disk_room()
         assert job.cache.check_disk_room()
@@ -300,7 +300,7 @@ def test_a_probe_judges_a_write_that_has_failed_without_an_errno(start, monkeypa
     job = start()
     job.save(5)
     if is_full:
-        monkeypatch.setattr(failed_writes.tempfile, "TemporaryFile", over_quota)
+        monkeypatch.setattr(failed_writes, "unnamed_probe", over_quota)
     with pytest.raises(RuntimeError) as raised:
         torch.save(Weights(), "final.pt")
 

@@ -1,5 +1,6 @@
 """Node health checks: full disks and low memory. New attempts are not placed on an unhealthy node."""
 
+import errno
 import os
 import tempfile
 import threading
@@ -12,6 +13,7 @@ from typing import Final
 import psutil
 
 from zrun.agent.host.vitals import SHM
+from zrun.core.host.probe_files import stat_new_file
 
 MIN_FREE_BYTES: Final = 64 << 10
 """With fewer free bytes a disk counts as full, since file systems reserve a few blocks."""
@@ -66,9 +68,18 @@ def _find_full_disks(places: Iterable[Path]) -> list[str]:
         # Some file systems report a total of 0 bytes or 0 inodes. They have no such limit, and are not full.
         if size and free < MIN_FREE_BYTES:
             by_device.setdefault(device, f"{mount} ({free} bytes free of {size})")
-        elif disk.f_files and not disk.f_favail:
+        elif disk.f_files and not disk.f_favail and _refuses_new_files(place):
             by_device.setdefault(device, f"{mount} (no inodes free of {disk.f_files})")
     return list(by_device.values())
+
+
+def _refuses_new_files(place: Path) -> bool:
+    """Whether a file cannot be created for lack of space. rclone 1.60 always reports that no inodes are free."""
+    try:
+        stat_new_file(place if place.is_dir() else place.parent)
+    except OSError as error:
+        return error.errno in {errno.ENOSPC, errno.EDQUOT}
+    return False
 
 
 def _mount_point(place: Path) -> Path:

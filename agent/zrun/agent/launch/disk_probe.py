@@ -5,12 +5,12 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host.file_system import is_network, kind_of
+from zrun.core.host.probe_files import named_probe
 
 _CHUNK: Final = 4 << 20
 _MAX_BYTES: Final = 256 << 20
@@ -35,13 +35,9 @@ def probe_directory(folder: Path) -> dict[str, Any]:
     place = next(candidate for candidate in (folder.absolute(), *folder.absolute().parents) if candidate.is_dir())
     free = shutil.disk_usage(place).free
 
-    handle, name = tempfile.mkstemp(prefix=".zrun-doctor-", dir=place)
-    try:
+    with named_probe(place) as (handle, path):
         rate, fsync_s = _measure_writes(handle, min(_MAX_BYTES, free // _SHARE))
-        locks = {kind: _does_lock_work(handle, name, kind) for kind in ("flock", "posix")}
-    finally:
-        os.close(handle)
-        Path(name).unlink()
+        locks = {kind: _does_lock_work(handle, str(path), kind) for kind in ("flock", "posix")}
 
     return {
         "folder": str(place),

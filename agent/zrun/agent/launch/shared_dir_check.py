@@ -97,7 +97,7 @@ def _write_marker(directory: Path, name: str) -> str:
         # Remove the markers of earlier attempts.
         for old in (directory / CONTROL).glob(f"{SIGN}*"):
             old.unlink(missing_ok=True)
-        create_exclusive(directory / CONTROL / name, b"", mode=FILE_MODE)
+        create_exclusive(directory / CONTROL / name, b"\n", mode=FILE_MODE)  # rclone stores an empty file late
     except OSError as error:
         return f"checkpoint.dir {directory} cannot be written: {os.strerror(error.errno or 0)}"
     return ""

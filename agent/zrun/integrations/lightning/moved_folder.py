@@ -48,8 +48,18 @@ def _link(path: str, old_folder: str, new_folder: str) -> str:
         target.parent.mkdir(parents=True, exist_ok=True)
         for entry in (source, *source.parent.glob(f".{glob.escape(source.name)}.zrun-*")):
             if entry.is_dir() and not entry.is_symlink():
-                shutil.copytree(entry, target.with_name(entry.name), copy_function=os.link)
+                _link_folder(entry, target.with_name(entry.name))
             else:
                 os.link(entry, target.with_name(entry.name), follow_symlinks=False)
         return str(target)
     return path
+
+
+def _link_folder(source: Path, target: Path) -> None:
+    """Raises OSError, and then leaves no empty folders, which could pass for a checkpoint."""
+    target.mkdir()
+    try:
+        shutil.copytree(source, target, copy_function=os.link, dirs_exist_ok=True)
+    except OSError:
+        shutil.rmtree(target, ignore_errors=True)
+        raise

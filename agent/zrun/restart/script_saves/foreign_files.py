@@ -4,14 +4,13 @@ A file is foreign if someone else has written it since the job began, as the nex
 its time of modification: it is later than the job's start, and than the end of the job's own last write there.
 """
 
-import os
 import stat
-import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from zrun.core.host.probe_files import stat_new_file
 from zrun.formats.script_saves.file_types import Holds, Kind, kind_of_name
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Entry
@@ -111,5 +110,4 @@ def find_end_of_own_writes(entries: Sequence[Entry], path: Path, world_size: int
 
 def _measure_clock_lead(folder: Path) -> float:
     """Return the seconds by which the clock of the folder's file server is ahead of this node's."""
-    with tempfile.TemporaryFile(dir=folder) as file:
-        return max(0.0, os.fstat(file.fileno()).st_mtime - time.time())
+    return max(0.0, stat_new_file(folder).st_mtime - time.time())

@@ -9,7 +9,6 @@ import errno
 import os
 import re
 import resource
-import tempfile
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ from typing import Any, Final
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.outage import Outage
 from zrun.core.errors import message_of
+from zrun.core.host.probe_files import unnamed_probe
 
 PROBE_BYTES: Final = 64 << 20
 """A failed write may have freed its last blocks, or its whole file, so one byte would often fit."""
@@ -142,7 +142,7 @@ def nearest_existing(path: Path) -> Path:
 
 def _write_probe(folder: Path, size: int) -> None:
     block = os.urandom(min(size, _PROBE_BLOCK))  # zeros would take no space on a file system that compresses
-    with tempfile.TemporaryFile(dir=folder) as file:
+    with unnamed_probe(folder) as handle, os.fdopen(handle, "wb", closefd=False) as file:
         for _ in range(0, size, _PROBE_BLOCK):
             file.write(block)
         file.flush()

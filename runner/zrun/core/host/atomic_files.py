@@ -7,8 +7,6 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-_NO_LINKS: Final = {errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK}
-"""Errors from file systems without hard links, such as FAT and some FUSE mounts."""
 NO_RENAMES: Final = {errno.EOPNOTSUPP, errno.ENOSYS}
 """Errors from file systems that cannot rename a file, such as Mountpoint for S3."""
 
@@ -66,16 +64,23 @@ def create_exclusive(path: Path, data: bytes, *, mode: int = 0o600) -> None:
             # and its retry has found the name taken.
             if temporary.stat().st_nlink == 1:
                 raise
-        except OSError as error:
-            if error.errno not in _NO_LINKS:
-                raise
-            # Without hard links, the creation is still exclusive, but a kill can leave the file incomplete.
-            _write_new(path, data, mode)
+        except OSError:
+            # File systems without hard links answer with various errors, rclone even with EIO. The creation is still
+            # exclusive then, but a kill can leave the file incomplete.
+            if not _is_linked(temporary):
+                _write_new(path, data, mode)
     finally:
         with contextlib.suppress(OSError):
             temporary.unlink()
 
     fsync_folder(path.parent)
+
+
+def _is_linked(path: Path) -> bool:
+    """Whether a link to the file was made, although the file server has not confirmed it."""
+    with contextlib.suppress(OSError):
+        return path.stat().st_nlink > 1
+    return False
 
 
 def _write_new(path: Path, data: bytes, mode: int) -> None:

@@ -6,6 +6,7 @@ opened for writing, and a lock on a directory is not seen by other machines.
 
 import errno
 import fcntl
+import os
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -40,3 +41,12 @@ def lock_within(handle: int, operation: int, path: Path, seconds: float) -> None
             return lock(handle, operation | fcntl.LOCK_NB, path)
         time.sleep(0.005)
     return lock(handle, operation | fcntl.LOCK_NB, path)
+
+
+def close(handle: int) -> None:
+    """Close a file that was opened only to be locked. That releases the lock even if it fails.
+
+    rclone lets an existing file be opened for writing, and refuses it only at the close.
+    """
+    with suppress(OSError):
+        os.close(handle)

@@ -35,7 +35,7 @@ def lock_shared(folder: Path) -> Iterator[int]:
                 raise FileNotFoundError(f"{folder} was replaced just now")
             yield folder_fd
         finally:
-            os.close(manifest_fd)
+            locks.close(manifest_fd)
     finally:
         os.close(folder_fd)
 
@@ -50,7 +50,7 @@ def lock_exclusive(folder: Path) -> Iterator[bool]:
     try:
         yield _try_exclusive_lock(manifest_fd)
     finally:
-        os.close(manifest_fd)
+        locks.close(manifest_fd)
 
 
 def being_read(folder: Path) -> bool:

@@ -73,8 +73,12 @@ def link(path: Path, place: Path) -> None:
     """Keep a file or a whole folder by hard links, which take no space."""
     if is_folder(path):
         unfinished = _temporary_name(place)
-        shutil.copytree(path, unfinished, symlinks=True, copy_function=os.link)
-        unfinished.rename(place)
+        try:
+            shutil.copytree(path, unfinished, symlinks=True, copy_function=os.link)
+            unfinished.rename(place)
+        except OSError:
+            shutil.rmtree(unfinished, ignore_errors=True)
+            raise
     else:
         os.link(path, place, follow_symlinks=False)
 

@@ -170,4 +170,4 @@ def _locked(ledger: Ledger) -> Iterator[None]:
         locks.lock(handle, fcntl.LOCK_EX, path)
         yield
     finally:
-        os.close(handle)
+        locks.close(handle)

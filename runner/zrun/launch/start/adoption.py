@@ -7,6 +7,7 @@ The run keeps its id, and its attempts go on counting, so its checkpoints and th
 A run that lies inside `checkpoint.dir` (runs_on_volume.py) keeps its directory, and is resumed in the same cases.
 """
 
+import errno
 import fcntl
 import os
 import time
@@ -17,6 +18,7 @@ from typing import Final
 
 from zrun.client.lookup import is_supervised
 from zrun.core.errors import UsageError
+from zrun.core.host import locks
 from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -113,7 +115,12 @@ def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) ->
         wait=tenacity.wait_fixed(_POLL_S),
         before_sleep=announce,
     )
-    handle = _open_lock(directory)
+    try:
+        handle = _open_lock(directory)
+    except OSError as error:
+        if error.errno == errno.EACCES:  # it is another user's, whose command may be alive
+            raise
+        return  # a mounted bucket may refuse to open an existing file for writing
     try:
         # Each live command holds the lock shared, so an exclusive lock succeeds only once all of them have gone.
         retrying(fcntl.flock, handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -122,4 +129,4 @@ def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) ->
     except OSError:
         pass  # without locks, the checkpoints' fencing still stops the older writer
     finally:
-        os.close(handle)
+        locks.close(handle)

@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.host import locks
 from zrun.core.host.procfs import read_start_time
 from zrun.core.ipc import console, guests
 from zrun.core.ipc.shim_start import start_shim
@@ -104,7 +105,7 @@ class GuestSupervisor(Supervision[Service]):
             if service.connection is not None:
                 service.connection.close()
         for lock in self.lock_descriptors:
-            os.close(lock)
+            locks.close(lock)
 
     def log(self, text: str) -> None:
         with suppress(OSError), open_log(self.folder.supervisor_log) as log:

@@ -255,6 +255,9 @@ def main() -> int:
     except locks.NoLocksError as error:
         log(f"{error}: {error.hint}")
         return error.exit_code
+    except OSError as error:
+        log(f"cannot lock {folder.supervisor_lock}: {error.strerror}")
+        return 1
 
     replaces = REPLACES in sys.argv
     # The command's extra descriptors, as in `3<data`, reach its rank through the supervisor. A replacement has none.
