@@ -87,7 +87,7 @@ class Attempt:
         cap_bytes = cap_per_rank(spec.logs.max_size_bytes, world)
         self.logs = AttemptLogs(paths, ranks, cap_bytes, warn, redactor, steps=steps, storage=storage.thread)
         self._storage = storage
-        self.heartbeats.activity.storage_may_block = partial(storage.may_block, self.output_dirs)
+        self.heartbeats.sampler.storage_may_block = partial(storage.may_block, self.output_dirs)
         self._cleanup_work = CleanupWork()
         self.logs.communicator_errors = CommunicatorErrors(spec.env)
 
@@ -117,7 +117,7 @@ class Attempt:
     def _follow_files(self, ranks: list[int]) -> None:
         spool_dir = self.paths.spool_dir
         for rank in ranks:
-            self.heartbeats.activity.output_files[rank] = [spool_path(spool_dir, rank, number) for number, _ in STREAMS]
+            self.heartbeats.sampler.output_files[rank] = [spool_path(spool_dir, rank, number) for number, _ in STREAMS]
             self._event_readers[rank] = RankEventReader(spool_dir / f"rank-{rank}.notes")
             self._event_readers[rank].read()  # skip events from an earlier launch of this attempt
 
@@ -183,8 +183,8 @@ class Attempt:
         # A script that starts a group was itself launched as rank 0.
         block = heartbeat_path(shm_dir, 0) if block_name is None else shm_dir / block_name
         monitor.add_rank(rank, block, time.monotonic())
-        monitor.activity.storage_may_block = self.heartbeats.activity.storage_may_block
-        monitor.activity.output_files[rank] = [spool_path(self.paths.spool_dir, rank, number) for number, _ in STREAMS]
+        monitor.sampler.storage_may_block = self.heartbeats.sampler.storage_may_block
+        monitor.sampler.output_files[rank] = [spool_path(self.paths.spool_dir, rank, number) for number, _ in STREAMS]
 
     def keep_groups(self, numbers: list[int]) -> None:
         """Close the monitors of all groups that are not in `numbers`."""
@@ -203,7 +203,7 @@ class Attempt:
 
     def measure_cleanup(self, living: Sequence[WorkerRecord]) -> WorkMeasured | None:
         """Return what these ranks have done lately, if a measurement is due."""
-        return self._cleanup_work.measure(living, self.reported_heartbeats.activity, time.monotonic())
+        return self._cleanup_work.measure(living, self.reported_heartbeats.sampler, time.monotonic())
 
     def read_events(self, rank: int) -> list[RankEvent]:
         """Return the rank's new events, with node-level facts added to error reports."""
@@ -234,7 +234,7 @@ class Attempt:
         """Prepare for a dump of these ranks' stacks, and return what is needed to take each."""
         # Polling brings the ranks' last lines up to date. The work of dumping must not count as their activity.
         self.logs.poll()
-        self.reported_heartbeats.activity.expect_dumps(time.monotonic())
+        self.reported_heartbeats.sampler.expect_dumps(time.monotonic())
         return [
             DumpTarget(
                 worker,

@@ -6,7 +6,10 @@ launched. `record.ranks` are the same, unless the script has started a process g
 Reports normally go out once a second. `urgent_fields`, at the end, decides which changes cannot wait for that.
 """
 
+import contextlib
+import functools
 from collections.abc import Collection, Iterable
+from pathlib import Path
 from typing import Any, Final
 
 from zrun.agent.attempt import Attempt
@@ -15,7 +18,6 @@ from zrun.agent.decisions.memory_budget import Use
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.snapshots import held_snapshot
 from zrun.agent.decisions.state import NodeState
-from zrun.agent.monitor.activity import grown_files
 from zrun.agent.monitor.heartbeats import moved_at
 from zrun.agent.monitor.process_sample import STILL_S
 from zrun.core.ipc.first_steps import merge_measurements
@@ -179,9 +181,20 @@ def _appended(state: NodeState, attempt: Attempt | None) -> list[str]:
     """Return the data files that the ranks have opened for appending; after their end, only those that have grown."""
     sizes = {path: size for path, size in state.record.sizes_before_append.items() if size is not None}
     if sizes and state.record.is_cleanup_done and attempt is not None:
-        # `grown_files` caches its answer under `mark`, which identifies the attempt.
-        return grown_files(attempt.paths.mark, tuple(sizes.items()))
+        # `_grown_files` caches its answer under `mark`, which identifies the attempt.
+        return _grown_files(attempt.paths.mark, tuple(sizes.items()))
     return list(sizes)
+
+
+@functools.lru_cache(maxsize=16)
+def _grown_files(_mark: str, sizes: tuple[tuple[str, int], ...]) -> list[str]:
+    """Return the files that are now larger than these sizes. They are examined once per attempt, after its end."""
+    grown = []
+    for path, size in sizes:
+        with contextlib.suppress(OSError):
+            if Path(path).stat().st_size > size:
+                grown.append(path)
+    return grown
 
 
 def _phase_names(workers: Iterable[WorkerRecord]) -> dict[str, str]:

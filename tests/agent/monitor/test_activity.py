@@ -4,45 +4,66 @@ import os
 import socket
 import subprocess
 import time
+from dataclasses import replace
 
 import pytest
+from tests.support.agent.node_machine import heartbeat
 
-from zrun.agent.monitor.activity import Activity, has_new_child
+from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
+from zrun.agent.monitor.process_sample import ProcessSample
+from zrun.agent.monitor.sampler import Sampler, Totals, has_new_child
+from zrun.core.host import procfs
+from zrun.core.ipc.heartbeat import Flag
 
 
-def transfers(activity, now, file_bytes=0):
-    return activity.poll_data_moved(0, [os.getpid()], file_bytes, still_s=now, now=now)
+class Lingering(Sampler):
+    """Measures this process as a rank whose script has finished. The test decides its file I/O."""
+
+    def __init__(self):
+        super().__init__()
+        self.sample = ProcessSample(Totals(at=0.0))
+        self.file_bytes = 0
+
+    def read(self, *args, **kwargs):
+        return replace(super().read(*args, **kwargs), file_bytes=self.file_bytes)
+
+
+def transfers(sampler, now, file_bytes=0):
+    sampler.file_bytes = file_bytes
+    worker = WorkerRecord(0, os.getpid(), heartbeat(0, flags=Flag.FINISHED))
+    sampler.sample.measure(worker, now, now, sampler, rank_pids=procfs.children(os.getpid()))
+    return sampler.sample.lingers_actively
 
 
 @pytest.mark.parametrize(("size", "to_store", "counts"), [(8000, False, True), (50, False, False), (8000, True, False)])
 def test_network_traffic_counts_except_heartbeats_and_the_store(size, to_store, counts):
-    activity = Activity()
+    sampler = Lingering()
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
-        activity.store_port = server.getsockname()[1] if to_store else 0
+        sampler.store_port = server.getsockname()[1] if to_store else 0
         with server.accept()[0] as peer:
-            assert not transfers(activity, 1.0)
+            assert not transfers(sampler, 1.0)
             peer.sendall(bytes(size))
             client.recv(size, socket.MSG_WAITALL)
-            assert transfers(activity, 2.0) is counts
+            assert transfers(sampler, 2.0) is counts
 
 
 def test_an_unfinished_line_of_output_counts(tmp_path):
-    activity, output = Activity(), tmp_path / "out"
-    activity.output_files = {0: [output]}
+    sampler, output = Lingering(), tmp_path / "out"
+    sampler.output_files = {0: [output]}
     output.touch()
-    assert not transfers(activity, 1.0)
+    assert not transfers(sampler, 1.0)
     output.write_text("\r3%")
-    assert transfers(activity, 2.0)
-    assert not transfers(activity, 3.0)
+    assert transfers(sampler, 2.0)
+    assert not transfers(sampler, 3.0)
 
 
 def test_slow_file_io_counts_except_the_dumps_that_the_agent_asked_for():
-    activity = Activity()
-    assert not transfers(activity, 1.0)
-    assert transfers(activity, 2.0, file_bytes=5000)
-    activity.expect_dumps(2.5)
-    assert not transfers(activity, 3.0, file_bytes=10000)
+    sampler = Lingering()
+    assert not transfers(sampler, 1.0)
+    assert transfers(sampler, 2.0, file_bytes=5000)
+    sampler.expect_dumps(2.5)
+    assert not transfers(sampler, 3.0, file_bytes=10000)
 
 
 def test_only_a_child_started_during_the_stall_counts():

@@ -8,8 +8,8 @@ import pytest
 from tests.e2e.conftest import until
 
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.monitor.activity import Activity
 from zrun.agent.monitor.cleanup_work import CleanupWork
+from zrun.agent.monitor.sampler import Sampler
 from zrun.core.host import procfs
 
 WORK = {
@@ -30,8 +30,8 @@ def test_a_save_writes_or_is_blocked_in_a_file_system(tmp_path, name):
     code, is_save = WORK[name]
     os.mkfifo(tmp_path / "fifo")
     script = f"import os\nos.mkdir('ready')\ninput()\nos.mkdir('begun')\n{code}\ninput()"
-    activity = Activity()
-    activity.output_files[0] = [tmp_path / "out"]
+    sampler = Sampler()
+    sampler.output_files[0] = [tmp_path / "out"]
     with (tmp_path / "out").open("wb") as out:
         process = subprocess.Popen([sys.executable, "-c", script], cwd=tmp_path, stdin=subprocess.PIPE, stdout=out)
 
@@ -47,10 +47,10 @@ def test_a_save_writes_or_is_blocked_in_a_file_system(tmp_path, name):
     with process:
         try:
             until("the start", lambda: sleeps_after("ready"))
-            work.measure(workers, activity, 1.0)
+            work.measure(workers, sampler, 1.0)
             os.write(process.stdin.fileno(), b"\n")
             until("the work", lambda: sleeps_after("begun"))
-            writing = work.measure(workers, activity, 2.0).writing | work.measure(workers, activity, 3.0).writing
+            writing = work.measure(workers, sampler, 2.0).writing | work.measure(workers, sampler, 3.0).writing
         finally:
             process.kill()
     assert writing == ({process.pid} if is_save else set())

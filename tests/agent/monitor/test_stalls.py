@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.monitor.activity import Activity
 from zrun.agent.monitor.process_sample import ProcessSample
+from zrun.agent.monitor.sampler import Sampler, Totals
 from zrun.agent.monitor.stalls import Stalls
 
 RANK = """
@@ -42,23 +42,23 @@ signal.sigwait([signal.SIGUSR1])
     ],
 )
 def test_the_work_of_a_real_process(action, works):
-    activity = Activity()
-    stalls = Stalls(activity)
-    sample = ProcessSample()
+    sampler = Sampler()
+    stalls = Stalls(sampler)
+    sample = ProcessSample(Totals(at=0.0))
     with subprocess.Popen([sys.executable, "-c", RANK.format(action=action)], stdout=subprocess.PIPE) as rank:
         worker = WorkerRecord(0, rank.pid)
 
         def look(now):
             rank.stdout.read(1)
-            sample.measure(worker, now, now, activity, set())
-            stalls.update(worker, sample, 0.0, set())
+            sample.measure(worker, now, now, sampler, set())
+            stalls.update(worker, sample.totals, 0.0)
             return stalls.works(0)
 
         try:
             assert not look(1.0)
             rank.send_signal(signal.SIGUSR1)
             assert look(16.0) is works
-            stalls.update(worker, sample, 16.0, set())
+            stalls.update(worker, sample.totals, 16.0)
             assert not stalls.works(0), "work from before its last progress"
         finally:
             rank.kill()

@@ -10,7 +10,8 @@ import pytest
 from tests.e2e.conftest import until
 
 from zrun.agent.monitor.blocked_threads import is_locked, waits_for_file_system
-from zrun.agent.monitor.work import MainThread, Totals, WorkMeter, read_main_thread
+from zrun.agent.monitor.sampler import MainThread, Sampler, Totals
+from zrun.agent.monitor.work import WorkMeter
 from zrun.core.host import procfs
 
 
@@ -66,13 +67,13 @@ def test_a_dump_for_the_agent_is_no_work_but_hides_no_output():
 def test_a_main_threads_counters_leave_out_the_other_threads():
     reader, writer = socket.socketpair()
     with reader, writer:
-        before = read_main_thread(os.getpid(), {}).io_bytes
+        before = Sampler().read_main_thread(os.getpid(), 0.0).io_bytes
         thread = threading.Thread(target=os.write, args=(writer.fileno(), bytes(100_000)))
         thread.start()
         thread.join()
-        assert read_main_thread(os.getpid(), {}).io_bytes - before < 100_000
+        assert Sampler().read_main_thread(os.getpid(), 0.0).io_bytes - before < 100_000
         os.read(reader.fileno(), 100_000)
-        assert read_main_thread(os.getpid(), {}).io_bytes - before >= 100_000
+        assert Sampler().read_main_thread(os.getpid(), 0.0).io_bytes - before >= 100_000
 
 
 WORKER = """

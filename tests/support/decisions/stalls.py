@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from tests.decisions.playbook import After, heard, running, spec_of, started
 from tests.support.decisions.hangs import F
 
-from zrun.agent.monitor.work import MainThread, Totals, WorkMeter
+from zrun.agent.monitor.sampler import MainThread, Totals
+from zrun.agent.monitor.work import WorkMeter
 from zrun.cli.output.stall_lines import StallLines
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase

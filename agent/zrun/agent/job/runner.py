@@ -184,7 +184,7 @@ class JobRunner(Job):
             attempt.heartbeats.delay_snapshots(time.monotonic() + _SNAPSHOT_DELAY_S)
 
         # Traffic to the rendezvous store is no sign of work, so the monitor must know its port.
-        attempt.heartbeats.activity.store_port = state.record.port
+        attempt.heartbeats.sampler.store_port = state.record.port
         # A rank writes its stacks to a file, which would pass for a save of the script's cleanup, and never let it end.
         attempt.sample(state.record.living_ranks, takes_stacks=not blocks.ranks_to_measure(state))
         # If the script has started a process group, that sample has covered only the group's ranks. Sample the script

@@ -4,8 +4,11 @@ Where /proc hides something, the answer is no.
 """
 
 import contextlib
+import os
 import platform
 import signal
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -24,11 +27,63 @@ _UNIX_INODE: Final = 6
 """The column of /proc/net/unix that precedes the path."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Calls:
+    """The numbers of the system calls in which a save can wait for a file system."""
+
+    on_descriptor: frozenset[int]
+    """write, pwrite64, writev, pwritev, sendfile and copy_file_range, whose first argument may also be a socket."""
+    on_files: frozenset[int]
+    """close, the forms of sync, truncate and fallocate, and those of stat, mkdir, rename and unlink."""
+    openat: int
+
+
+_CALLS: Final = {
+    "x86_64": _Calls(
+        frozenset({1, 18, 20, 296, 40, 326}),
+        frozenset({3, 26, 74, 75, 162, 306, 77, 285, 4, 5, 6, 262, 332, 83, 258, 82, 264, 316, 87, 263}),
+        257,
+    ),
+    "aarch64": _Calls(
+        frozenset({64, 68, 66, 70, 71, 285}),
+        frozenset({57, 227, 82, 83, 81, 267, 46, 47, 79, 80, 291, 34, 38, 276, 35}),
+        56,
+    ),
+}.get(platform.machine())
+
+
 def waits_for_file_system(pid: int) -> bool:
     """Whether any of the process's threads sleeps in a file system, as in fsync() or on stalled NFS."""
     if any(thread.state == "D" for thread in procfs.read_threads(pid)):
         return True
     return any(procfs.read_or_empty(task / "wchan").strip() == _FUSE_WAIT for task in _tasks(pid))
+
+
+def file_calls(pid: int) -> Iterator[tuple[str, str]]:
+    """Yield the id of each thread that sleeps in a call to a file system, with that call."""
+    for task in _tasks(pid):
+        call = procfs.read_or_empty(task / "syscall")
+        if _CALLS is not None and call:
+            if _is_file_call(task, call, _CALLS):
+                yield task.name, call
+        # The state D alone says less: FUSE does not use it, and a stuck GPU driver does.
+        elif (stat := procfs.read_stat(f"{pid}/task/{task.name}")) is not None and stat.state == "D":
+            yield task.name, ""
+
+
+def _is_file_call(task: Path, call: str, calls: _Calls) -> bool:
+    """`call` has the call's number, and its arguments in hexadecimal. Outside a call, it begins with no digit."""
+    name, *arguments = call.split()
+    if not name.isdigit():
+        return False
+    number = int(name)
+    if number == calls.openat:
+        return bool(int(arguments[2], 16) & os.O_ACCMODE)  # not for reading alone
+    if number in calls.on_descriptor and (descriptor := int(arguments[0], 16)) > 2:
+        with contextlib.suppress(OSError):
+            # A socket or an unnamed pipe has a link such as `socket:[12345]`.
+            return (task / "fd" / str(descriptor)).readlink().is_absolute()
+    return number in calls.on_files
 
 
 def is_loader_worker(pid: int) -> bool:

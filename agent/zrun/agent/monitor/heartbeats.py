@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.monitor.activity import Activity
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.process_sample import STILL_S, WORKING_CPU, ProcessSample
 from zrun.agent.monitor.rank_rows import build_row, row_flags, row_without_heartbeat
+from zrun.agent.monitor.sampler import Sampler, Totals
 from zrun.agent.monitor.stack_activity import StackActivity, place_of
 from zrun.agent.monitor.stalls import Stalls
 from zrun.agent.monitor.wait_share import WaitShares
@@ -56,14 +56,14 @@ class HeartbeatMonitor:
         self.script_steps = LogSteps(None)
         """If these are ranks that the script has started: the steps that the script prints."""
         self.stack_activity = StackActivity()
-        self.activity = Activity()
-        self._stalls = Stalls(self.activity)
+        self.sampler = Sampler()
+        self._stalls = Stalls(self.sampler)
         self._waiting = Waiting()
         self._waits_checked_at = now
 
     def add_rank(self, rank: int, block: Path, now: float) -> None:
         self._readers[rank] = HeartbeatReader(block)
-        self._samples[rank] = ProcessSample(window_start_at=now)
+        self._samples[rank] = ProcessSample(Totals(at=now))
 
     def close(self) -> None:
         while self._readers:
@@ -85,7 +85,7 @@ class HeartbeatMonitor:
             return heartbeat
 
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
-        cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.activity, self._rank_pids)
+        cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.sampler, self._rank_pids)
         # The states R and D mean that it runs, or waits for I/O.
         if cpu >= WORKING_CPU or busy_io or sample.lingers_actively or sample.state in "RD":
             sample.worked_at = now
@@ -127,7 +127,7 @@ class HeartbeatMonitor:
     def deliberate_waits(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
         """Return what each stalled rank waits for. Unless that is a file system, only suspects are examined."""
         # Frequent wake-ups show that a rank polls. A stack dump wakes it too, so wake-ups during one must not count.
-        disturbed = self.activity.may_be_dumping(self._waits_checked_at)
+        disturbed = self.sampler.may_be_dumping(self._waits_checked_at)
         self._waits_checked_at = now
 
         waits = {}
@@ -208,9 +208,9 @@ class HeartbeatMonitor:
             return row_without_heartbeat(worker, sample)
         heartbeat = self.script_steps.apply_to_member(heartbeat)
 
-        cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.activity, self._rank_pids)
+        cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.sampler, self._rank_pids)
         flags = row_flags(worker, heartbeat, sample, now, busy_io=busy_io, others_run=others_run)
-        self._stalls.update(worker, sample, moved_at(heartbeat), self._rank_pids)
+        self._stalls.update(worker, sample.totals, moved_at(heartbeat))
         if self._stalls.works(worker.rank):
             flags |= RowFlag.ACTIVE
         # The rank's stack may show that it is in a save, a compilation or the like.

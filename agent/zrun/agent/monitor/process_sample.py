@@ -1,16 +1,15 @@
-"""Measures through /proc whether a rank's processes are at work.
+"""Measures whether a rank's processes are at work.
 
 A rank that completes no step need not hang: it may be compiling, saving or downloading. So the agent measures the CPU
 use and the I/O of the rank and its descendants, in successive windows of time.
 """
 
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 from typing import Final
 
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.monitor.activity import Activity, has_new_child
-from zrun.core.host import procfs
-from zrun.core.host.procfs import read_proc
+from zrun.agent.monitor.sampler import Sampler, Totals, has_new_child, transferred
 from zrun.core.ipc.heartbeat import Flag
 
 STILL_S: Final = 0.75
@@ -25,12 +24,16 @@ BUSY_IO: Final = 256 << 10
 
 A save or load exceeds this rate; logging from a hung rank's threads does not.
 """
+LEAST_BYTES_PER_S: Final = 1024
+"""Heartbeats and polls stay below this rate."""
 
 
 @dataclass(slots=True)
 class ProcessSample:
-    """The latest measurements of one rank. HeartbeatMonitor sets the first three fields, and `measure` the rest."""
+    """The latest measurements of one rank. HeartbeatMonitor sets `state`, `stopped_s` and `worked_at`."""
 
+    totals: Totals
+    """Those at the end of the last window."""
     state: str = "?"
     """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped. "?" if there is no process."""
     stopped_s: float = 0.0
@@ -38,69 +41,60 @@ class ProcessSample:
     worked_at: float = 0.0
     """When the process last showed work after its script had ended."""
 
-    # Running totals
-    cpu_s: float = 0.0
-    """The CPU time of the rank and its descendants so far."""
-    io: int = 0
-    """The bytes that they have read and written so far."""
-    window_start_cpu_s: float = 0.0
-    window_start_io: int = 0
-    window_start_at: float = 0.0
-    """The start of the current window. The two fields above are the totals at that time."""
-
     # The results of the last window
     cpu: float = 0.0
-    """The cores used in the last window: 2.0 if `cpu_s` has grown by 1 s in 0.5 s."""
+    """The cores used in the last window: 2.0 if the CPU time has grown by 1 s in 0.5 s."""
     busy_io: bool = False
     """Whether its I/O in the last window exceeded BUSY_IO, during a stall."""
     lingers_actively: bool = False
-    """Whether, after its script's end, it has printed, moved any notable data or started a child (activity.py)."""
+    """Whether, after its script's end, it has printed, moved any notable data or started a child."""
+    _lingering_totals: Totals | None = None
 
     def measure(
-        self, worker: WorkerRecord, now: float, still_s: float, activity: Activity, rank_pids: set[int]
+        self, worker: WorkerRecord, now: float, still_s: float, sampler: Sampler, rank_pids: Collection[int]
     ) -> tuple[float, bool]:
         """Return the cores that the rank uses, and whether it is busy with I/O.
 
         `still_s` is the time since the rank's last progress. The fields are updated at most once per WINDOW_S.
         """
-        elapsed_s = now - self.window_start_at
+        before = self.totals
+        elapsed_s = now - before.at
         if elapsed_s < WINDOW_S:
             return self.cpu, self.busy_io and worker.alive
 
         if worker.alive and worker.pid:
-            # Include the rank's children, which may do the training, except those that are ranks themselves.
-            descendants = procfs.descendants(worker.pid, rank_pids)
-            family = [worker.pid, *descendants]
-            self.io = sum(_io_bytes(pid) for pid in family)
-            self.cpu_s = sum(cpu_s(pid) for pid in family)
-
+            is_stalled = still_s >= STILL_S
+            has_script_ended = bool(worker.flags & (Flag.FINISHED | Flag.ERROR_REPORT))
+            self.totals = sampler.read(worker, rank_pids, now, in_full=is_stalled or has_script_ended)
             # After the script's end, the work of a tracker's threads is what the process stays for, so any sign counts.
-            if worker.flags & (Flag.FINISHED | Flag.ERROR_REPORT):
-                self.lingers_actively = still_s >= STILL_S and (
-                    activity.poll_data_moved(worker.rank, family, self.io, still_s, now)
-                    or has_new_child(descendants, now - still_s)
+            if has_script_ended:
+                self.lingers_actively = is_stalled and (
+                    self._poll_data_moved(sampler, still_s) or has_new_child(self.totals.family[1:], now - still_s)
                 )
+        else:
+            self.totals = replace(before, at=now)
 
-        if self.cpu_s >= self.window_start_cpu_s:  # otherwise a process left the tree with its CPU time
-            self.cpu = (self.cpu_s - self.window_start_cpu_s) / elapsed_s
+        if self.totals.cpu_s >= before.cpu_s:  # otherwise a process left the tree with its CPU time
+            self.cpu = (self.totals.cpu_s - before.cpu_s) / elapsed_s
         # I/O from before the stall, such as the last step's save, must not count.
         is_window_in_stall = still_s >= elapsed_s
-        self.busy_io = is_window_in_stall and (self.io - self.window_start_io) / elapsed_s >= BUSY_IO
-
-        self.window_start_cpu_s = self.cpu_s
-        self.window_start_io = self.io
-        self.window_start_at = now
+        self.busy_io = is_window_in_stall and (self.totals.file_bytes - before.file_bytes) / elapsed_s >= BUSY_IO
         return self.cpu, self.busy_io and worker.alive
 
+    def _poll_data_moved(self, sampler: Sampler, still_s: float) -> bool:
+        """Whether the rank has moved data since the previous call in the same stall, as in a slow upload."""
+        before = self._lingering_totals
+        after = self._lingering_totals = self.totals
+        if before is None or after.at - before.at > still_s:
+            return False  # this is the first sample of this stall
 
-def cpu_s(pid: int) -> float:
-    """Return CPU time including reaped children, so that a tree's total does not drop when one exits."""
-    stat = procfs.read_stat(pid)
-    return stat.cpu_s + stat.reaped_cpu_s if stat else 0.0
+        if sampler.storage_may_block(still_s):
+            return True
+        # Any output or new connection counts, however small.
+        if after.output_stats != before.output_stats or after.sockets.keys() - before.sockets.keys():
+            return True
 
-
-def _io_bytes(pid: int) -> int:
-    """Return the bytes read and written so far, or 0 if unavailable."""
-    lines = read_proc(pid, "io").splitlines()
-    # rchar and wchar count system calls. read_bytes also sees the page faults that read a mapped file.
-    return sum(int(line.split()[1]) for line in lines if line.startswith((b"rchar", b"wchar", b"read_bytes")))
+        moved_bytes = transferred(before.sockets, after.sockets)
+        if not sampler.may_be_dumping(before.at):
+            moved_bytes += after.file_bytes - before.file_bytes
+        return moved_bytes >= LEAST_BYTES_PER_S * (after.at - before.at)

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.monitor.activity import has_new_child
 from zrun.agent.monitor.blocked_threads import is_loader_worker, is_locked
+from zrun.agent.monitor.sampler import count_sleeps, has_new_child
 from zrun.core.diagnosis.user_code import UserCode
 from zrun.core.host import procfs
 from zrun.core.host.procfs import read_or_empty, socket_table, sockets_of
@@ -115,7 +115,7 @@ class Waiting:
             return None
 
         before = stall.sleep_counts
-        stall.sleep_counts = {poller: _count_sleeps(poller) for poller in _pollers(pid, stall.stack)}
+        stall.sleep_counts = {poller: count_sleeps(poller) for poller in _pollers(pid, stall.stack)}
         wake_ups = 0
         if not disturbed:
             # A process that has gone to sleep again must have woken up. One that is seen for the first time adds 0.
@@ -225,11 +225,6 @@ def _pollers(pid: int, stack: str) -> list[int]:
     if "_try_get_data" not in stack:
         return [pid]
     return [child for child in procfs.descendants(pid) if "nanosleep" in read_or_empty(procfs.PROC / f"{child}/wchan")]
-
-
-def _count_sleeps(pid: int) -> int:
-    """Return how often the process's main thread has gone to sleep."""
-    return procfs.read_number(procfs.PROC / f"{pid}/task/{pid}/status", "voluntary_ctxt_switches:")
 
 
 def _port(address: str) -> int:

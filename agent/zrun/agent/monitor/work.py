@@ -1,4 +1,4 @@
-"""Defines when a rank that makes no progress *works*, and measures that through /proc.
+"""Defines when a rank that makes no progress *works*.
 
 Only the last WINDOW_S count, and nothing from before the rank's last progress. The rank works if, in that time:
 
@@ -10,38 +10,14 @@ A tracker that samples the machine in the background does neither.
 """
 
 from collections import deque
-from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from zrun.agent.monitor.process_sample import BUSY_IO, WORKING_CPU
-from zrun.core.host import procfs
+from zrun.agent.monitor.sampler import Totals, transferred
 
 WINDOW_S: Final = 30.0
 BUSY_NETWORK: Final = 16 << 10
 """Bytes per second. A slow download exceeds this rate, and a tracker's metrics do not."""
-
-
-class MainThread(NamedTuple):
-    """The totals of one process's main thread."""
-
-    io_bytes: int
-    sleeps: int
-    sockets: Mapping[int, int]
-    """The bytes of each of the process's connections, by inode. The kernel does not count them by thread."""
-
-
-@dataclass(frozen=True, slots=True)
-class Totals:
-    """What a rank and its children have done so far."""
-
-    at: float
-    cpu_s: float = 0.0
-    file_bytes: int = 0
-    sockets: Mapping[int, int] = field(default_factory=dict)
-    main_threads: Mapping[int, MainThread] = field(default_factory=dict)
-    """By pid, those that may hold up the training."""
-    printed_bytes: int = 0
 
 
 class _Interval(NamedTuple):
@@ -74,7 +50,7 @@ class WorkMeter:
             seconds=totals.at - before.at,
             cpu_s=max(0.0, totals.cpu_s - before.cpu_s),  # a process may have left the tree with its totals
             file_bytes=0 if disturbed else max(0, totals.file_bytes - before.file_bytes),
-            network_bytes=_transferred(before.sockets, totals.sockets),
+            network_bytes=transferred(before.sockets, totals.sockets),
             main_thread_moved=is_scripts_doing and _has_main_thread_moved_data(before, totals),
         )
         self._intervals.append(interval)
@@ -96,20 +72,7 @@ def _has_main_thread_moved_data(before: Totals, after: Totals) -> bool:
         if earlier is None:
             continue
         # A thread's counters miss send() and recv(). So its process's traffic is the thread's if that has run too.
-        uses_network = thread.sleeps != earlier.sleeps and _transferred(earlier.sockets, thread.sockets) > 0
+        uses_network = thread.sleeps != earlier.sleeps and transferred(earlier.sockets, thread.sockets) > 0
         if thread.io_bytes != earlier.io_bytes or uses_network:
             return True
     return False
-
-
-def _transferred(before: Mapping[int, int], after: Mapping[int, int]) -> int:
-    return sum(max(0, count - before.get(inode, 0)) for inode, count in after.items())
-
-
-def read_main_thread(pid: int, sockets: Mapping[int, int]) -> MainThread:
-    task = procfs.PROC / f"{pid}/task/{pid}"
-    return MainThread(
-        io_bytes=procfs.read_number(task / "io", "rchar:") + procfs.read_number(task / "io", "wchar:"),
-        sleeps=procfs.read_number(task / "status", "voluntary_ctxt_switches:"),
-        sockets=sockets,
-    )
