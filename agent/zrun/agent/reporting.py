@@ -160,7 +160,9 @@ def total_steps(state: NodeState) -> int:
 
 def _find_waits(state: NodeState, attempt: Attempt, now: float) -> dict[int, Wait]:
     joining = dict.fromkeys(attempt.stack_sampler.joining_ranks, Wait.JOINS)
-    return joining | attempt.reported_heartbeats.deliberate_waits(state.record.living_ranks, now)
+    waits = attempt.reported_heartbeats.deliberate_waits(state.record.living_ranks, now)
+    # A rank that connects to the others has traffic too, which says less.
+    return joining | {rank: wait for rank, wait in waits.items() if wait is not Wait.TRAFFIC or rank not in joining}
 
 
 def _is_group_idle(state: NodeState, attempt: Attempt | None) -> bool:

@@ -64,6 +64,48 @@ def test_a_dump_for_the_agent_is_no_work_but_hides_no_output():
     assert all(works_at_each_second(lambda at: totals(at, own_io=at, printed=at), disturbed=True))
 
 
+def steady_seconds(bytes_at, period_s=1.0, seconds=120):
+    """Return the times at which the traffic of other threads counts as steady."""
+    meter = WorkMeter(totals(0.0, network=bytes_at(0.0)))
+    times = []
+    for index in range(1, int(seconds / period_s) + 1):
+        meter.record(totals(index * period_s, network=bytes_at(index * period_s)), disturbed=False)
+        times += [index * period_s] if meter.has_steady_traffic else []
+    return times
+
+
+def bursts(size, every_s, first_s):
+    return lambda at: size * max(0, int((at - first_s) // every_s) + 1)
+
+
+@pytest.mark.parametrize("period_s", [0.5, 1.0, 1.03])
+@pytest.mark.parametrize(("size", "every_s"), [(120, 0.1), (24_000, 3), (7000, 6), (8500, 8)])
+def test_a_pools_requests_are_steady_before_a_sessions_wait_is_over_and_stay_so(size, every_s, period_s):
+    times = steady_seconds(bursts(size, every_s, first_s=every_s), period_s)
+    assert times[0] <= 25
+    assert len(times) == round((times[-1] - times[0]) / period_s) + 1
+    assert times[-1] > 118
+
+
+@pytest.mark.parametrize("period_s", [0.5, 1.0, 1.03])
+@pytest.mark.parametrize("every_s", [10, 15, 30])
+@pytest.mark.parametrize("poll_bytes", [0, 100])
+def test_a_trackers_bursts_are_never_steady_not_even_the_first(every_s, period_s, poll_bytes):
+    polls = bursts(poll_bytes, 2, first_s=0.5)
+    for tenth in range(0, 10 * every_s, 7):
+        posts = bursts(60_000, every_s, first_s=tenth / 10)
+        assert not steady_seconds(lambda at, posts=posts: posts(at) + polls(at), period_s)
+
+
+def test_a_trickle_is_not_steady_traffic():
+    assert not steady_seconds(bursts(900, 1, first_s=1))
+
+
+def test_a_gap_ends_steady_traffic_and_is_forgotten_when_that_returns():
+    times = steady_seconds(lambda at: 2000 * int(min(at, 40) + max(0, at - 60)))
+    assert times == [*range(13, 49), *range(73, 121)]
+
+
 def test_a_main_threads_counters_leave_out_the_other_threads():
     reader, writer = socket.socketpair()
     with reader, writer:

@@ -125,7 +125,7 @@ class HeartbeatMonitor:
         return positions
 
     def deliberate_waits(self, living: Iterable[WorkerRecord], now: float) -> dict[int, Wait]:
-        """Return what each stalled rank waits for. Unless that is a file system, only suspects are examined."""
+        """Return what each stalled rank waits for. Only suspects are examined for the reasons of waiting.py."""
         # Frequent wake-ups show that a rank polls. A stack dump wakes it too, so wake-ups during one must not count.
         disturbed = self.sampler.may_be_dumping(self._waits_checked_at)
         self._waits_checked_at = now
@@ -139,11 +139,9 @@ class HeartbeatMonitor:
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
                 self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound_socket_inodes)
                 self._waiting.examine_children(worker, moved_at(worker.heartbeat), self._rank_pids)
-            wait_kind = self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed)
-            if self._stalls.is_blocked(worker.rank, now):
-                waits[worker.rank] = Wait.BLOCKED
-            elif wait_kind:
-                waits[worker.rank] = wait_kind
+            found = self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed)
+            if wait := self._stalls.choose_wait(worker.rank, found, now):
+                waits[worker.rank] = wait
         return waits
 
     # --- requests to the ranks, in the part of each heartbeat block called its control block

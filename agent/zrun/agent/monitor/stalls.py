@@ -1,4 +1,4 @@
-"""Follows the stalls of an attempt's local ranks: whether each works (work.py), or is blocked in a file system."""
+"""Follows the stalls of an attempt's local ranks: whether each works (work.py), is blocked, or has steady traffic."""
 
 import math
 from collections.abc import Sequence
@@ -11,6 +11,7 @@ from zrun.agent.monitor.blocked_threads import is_loader_worker, waits_for_file_
 from zrun.agent.monitor.process_sample import STILL_S
 from zrun.agent.monitor.sampler import Sampler, Totals
 from zrun.core.ipc.heartbeat import Flag
+from zrun.wire.report import Wait
 
 _THREADS_EVERY_S: Final = 5.0
 """How often every thread of a stalled rank and its children is examined. There may be hundreds."""
@@ -35,9 +36,18 @@ class Stalls:
     def works(self, rank: int) -> bool:
         return rank in self._stalls and self._stalls[rank].meter.works
 
-    def is_blocked(self, rank: int, now: float) -> bool:
-        """Whether the rank has lately waited for a file system, or for the console to take its output."""
-        return rank in self._stalls and now - self._stalls[rank].blocked_at < 2 * _THREADS_EVERY_S
+    def choose_wait(self, rank: int, found: Wait | None, now: float) -> Wait | None:
+        """Return what the rank waits for. `found` is what waiting.py has found, if anything."""
+        stall = self._stalls.get(rank)
+        if stall is None:
+            return found
+        # It has lately waited for a file system, or for the console to take its output.
+        if now - stall.blocked_at < 2 * _THREADS_EVERY_S:
+            return Wait.BLOCKED
+        # Traffic must not hide a deadlocked worker. Polling says less, since it counts only if all ranks poll.
+        if found in (None, Wait.POLLS) and stall.meter.has_steady_traffic and not stall.meter.works:
+            return Wait.TRAFFIC
+        return found
 
     def update(self, worker: WorkerRecord, totals: Totals, moved_at: float) -> None:
         """`moved_at` is the time of the rank's last progress."""

@@ -7,17 +7,27 @@ Only the last WINDOW_S count, and nothing from before the rank's last progress. 
   while the rank waits for a batch, the main thread of a loader worker.
 
 A tracker that samples the machine in the background does neither.
+
+Less traffic than that is no work, but may still be *steady*: it reaches LEAST_BYTES_PER_S, with no gap of 10 s. The
+requests of a thread pool are steady, and the bursts of a tracker are not.
 """
 
+import math
 from collections import deque
 from typing import Final, NamedTuple
 
-from zrun.agent.monitor.process_sample import BUSY_IO, WORKING_CPU
+from zrun.agent.monitor.process_sample import BUSY_IO, LEAST_BYTES_PER_S, WORKING_CPU
 from zrun.agent.monitor.sampler import Totals, transferred
 
 WINDOW_S: Final = 30.0
 BUSY_NETWORK: Final = 16 << 10
 """Bytes per second. A slow download exceeds this rate, and a tracker's metrics do not."""
+_QUIET_S: Final = 8.5
+"""A gap of 10 s shows as at least this, since the measurements with the traffic at its two ends last a second each."""
+_STEADY_AFTER_S: Final = 12.0
+"""Traffic must have gone on for longer than a gap, or a tracker's first burst would pass for steady."""
+_LEAST_EXCHANGE: Final = 1024
+"""Fewer bytes do not end a gap. A tracker may poll its server between its bursts."""
 
 
 class _Interval(NamedTuple):
@@ -34,7 +44,13 @@ class WorkMeter:
 
     def __init__(self, first: Totals) -> None:
         self.latest = first
+        self.has_steady_traffic = False
         self._intervals: deque[_Interval] = deque()
+        self._traffic_since = math.inf
+        """The first exchange after the last gap."""
+        self._quiet_s = 0.0
+        self._quiet_bytes = 0
+        """The time and the traffic since the last exchange."""
 
     def record(self, totals: Totals, *, disturbed: bool) -> None:
         """Add a measurement. `disturbed` says that the rank may have written a dump for the agent since the last."""
@@ -54,6 +70,24 @@ class WorkMeter:
             main_thread_moved=is_scripts_doing and _has_main_thread_moved_data(before, totals),
         )
         self._intervals.append(interval)
+        self._follow_traffic(interval)
+
+    def _follow_traffic(self, latest: _Interval) -> None:
+        self._quiet_bytes += latest.network_bytes
+        if self._quiet_bytes < _LEAST_EXCHANGE:
+            self._quiet_s += latest.seconds
+            if self._quiet_s >= _QUIET_S:
+                self._traffic_since = math.inf
+                self.has_steady_traffic = False
+            return
+
+        self._quiet_s = 0.0
+        self._quiet_bytes = 0
+        self._traffic_since = min(self._traffic_since, latest.ended_at)
+        since_gap = [interval for interval in self._intervals if interval.ended_at >= self._traffic_since]
+        rate = sum(interval.network_bytes for interval in since_gap) / sum(interval.seconds for interval in since_gap)
+        has_lasted = latest.ended_at - self._traffic_since >= _STEADY_AFTER_S
+        self.has_steady_traffic = has_lasted and rate >= LEAST_BYTES_PER_S
 
     @property
     def works(self) -> bool:
