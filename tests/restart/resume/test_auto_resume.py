@@ -73,6 +73,7 @@ def test_a_restart_passes_over_a_checkpoint_that_did_not_load(restart, monkeypat
 
 def test_a_checkpoint_that_another_job_replaced_is_skipped(restart):
     train(saves=["5", "10"])
+    Path("10").write_text("other")
     os.utime("10", (1, 1))
     restart(2)
     assert train() == "5"

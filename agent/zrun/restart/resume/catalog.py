@@ -17,13 +17,14 @@ from zrun.restart.resume import chooser
 from zrun.restart.resume.chooser import Candidate, DefectCheck, Lack, Origin, Selection
 from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.script_saves.announcements.message import SaveTerms
+from zrun.restart.script_saves.digest import is_copy, without_fraction
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 Stamp = list[int]
-"""The size and the modification time of a checkpoint's last file, which show whether it has been replaced."""
+"""The size and the modification time of a checkpoint's last file. While they hold, it has not been replaced."""
 
 
 class Format(NamedTuple):
@@ -58,19 +59,44 @@ class Catalog:
         self._saved_at: dict[Path, float] = {}
 
     def take_over(self, oldest_first: list[Entry]) -> None:
+        # After a copy, every unfinished save may seem to have written its file. So a finished one that fits goes first.
+        finished = {
+            entry["path"]: entry for entry in oldest_first if entry["event"] == "saved" and self._is_unchanged(entry)
+        }
         for entry in reversed(oldest_first):
             path = Path(entry["path"])
-            if self._is_unchanged(entry) and path not in self.entries:
+            if entry["path"] in finished:
+                is_there = entry is finished[entry["path"]]
+            else:
+                is_there = entry["event"] == "saving" and self._has_written(entry)
+            if is_there and path not in self.entries:
                 self.entries[path] = entry
 
-    def _is_unchanged(self, entry: Entry) -> bool:
-        """Return whether the entry's path still holds the checkpoint that this save has written."""
-        stamp = self.stamp_for_resume(entry["path"])
-        if entry["event"] == "saved":
-            return stamp is not None and stamp == entry["stamp"]
-        # The end of this save was not recorded, so the entry has the stamp from before it began. Here a different
-        # stamp is the good sign: it shows that the save has got as far as its last file.
-        return stamp not in (None, entry["stamp"])
+    def _is_unchanged(self, saved: Entry) -> bool:
+        """Return whether the entry's path still holds the checkpoint that this save has written, or a copy of it."""
+        path = saved["path"]
+        stamp = self.stamp_for_resume(path)
+        if stamp is None or saved["stamp"] is None:
+            return False
+        if stamp == saved["stamp"]:
+            return True
+        size, present_ns = stamp
+        recorded_size, recorded_ns = saved["stamp"]
+        with extra_saves_of(self._rank).pause_file_tracking():
+            return size == recorded_size and reads.read_or_fail_attempt(
+                path, lambda: is_copy(Path(path), saved.get("digest"), recorded_ns, present_ns)
+            )
+
+    def _has_written(self, saving: Entry) -> bool:
+        """Return whether a save whose end was not recorded has got as far as its last file.
+
+        The entry has the stamp from before the save, so here a different stamp is the good sign.
+        """
+        stamp = self.stamp_for_resume(saving["path"])
+        if stamp is None or saving["stamp"] is None:
+            return stamp is not None
+        size, earlier_ns = saving["stamp"]
+        return stamp not in ([size, earlier_ns], [size, without_fraction(earlier_ns)])
 
     def add(self, path: Path, fields: dict[str, Any], *, ended_at: float) -> None:
         """Enter the newest save, with the `fields` of its entry and the monotonic time of its end."""

@@ -19,6 +19,7 @@ from zrun.restart.resume.catalog import Catalog, Format, Stamp
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.identity import TrainingIdentity
 from zrun.restart.script_saves import staging
+from zrun.restart.script_saves.digest import take_digest
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.watch.errors.phases import in_phase
 from zrun.watch.rank.context import RankContext
@@ -92,7 +93,8 @@ class FrameworkSaveLog:
         # A new stamp shows that the files were written, and a remote save has no stamp to check. Any other save is
         # still being written in the background, and keeps only its record "saving".
         if (after := self._catalog.stamp(path)) != previous_stamp or "://" in path:
-            self._identity.record("saved", path=path, stamp=after, **fields)
+            digest = after and take_digest(Path(path), self._extras.pause_file_tracking, self._format.last_file)
+            self._identity.record("saved", path=path, stamp=after, digest=digest, **fields)
             self._catalog.add(Path(path), fields, ended_at=time.monotonic())
             # Record the training's output folder for later launches.
             sources.writes_to(Path(path).parent)

@@ -2,6 +2,7 @@
 
 The program or the user may later change what is at its path. The record has two ways to notice that. The *stamp*
 describes one file, and is cheap enough for every lookup. The *inventory* lists all, and is checked before a deletion.
+A copy of the project changes the times in both. The next attempt then recognizes the save by its *digest*.
 """
 
 import os
@@ -13,6 +14,7 @@ from zrun.formats.checkpoint import deletion
 from zrun.formats.checkpoint.deletion import SavedState, Successor
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.script_saves.digest import Digest, is_copy, is_same_second
 from zrun.restart.script_saves.inventory import WHOLE, Inventory, describe_difference, take_inventory
 
 
@@ -31,6 +33,7 @@ class ExtraRecord(NamedTuple):
     """Whatever the program's adapter wants to remember."""
     files: Inventory | None
     """The size and time of every file, if they could be listed."""
+    digest: Digest | None = None
 
     @classmethod
     def from_entry(cls, entry: Entry) -> "ExtraRecord":
@@ -42,6 +45,7 @@ class ExtraRecord(NamedTuple):
             stamp=entry["stamp"],
             facts=entry["facts"],
             files=entry.get("files"),
+            digest=entry.get("digest"),
         )
 
     def inventory(self) -> Inventory | None:
@@ -65,10 +69,51 @@ class ExtraRecord(NamedTuple):
             return False
         return bool(status.st_size == size and status.st_mtime_ns == modified_ns)
 
+    def after_copy(self) -> "ExtraRecord":
+        """Return the record with the files' present times, if only a copy has changed those. Raises OSError."""
+        if self.stamp is None:
+            return self
+        largest_file, size, modified_ns = self.stamp
+        status = Path(self.path, largest_file).lstat()
+        if status.st_size != size or status.st_mtime_ns == modified_ns:
+            return self
+        if not is_copy(Path(self.path), self.digest, modified_ns, status.st_mtime_ns):
+            return self
+
+        files = self.inventory()
+        present_files = take_inventory(self.path)
+        if files is not None and _is_copied_whole(files, present_files):
+            files = present_files
+        return self._replace(stamp=[largest_file, size, status.st_mtime_ns], files=files)
+
     def find_reason_to_keep(self, newer_step: int, changes: str = "") -> str:
         """Return why a save of `newer_step` does not replace this one, or "". `changes` are those to its files."""
         state = SavedState(self.step, is_requested=self.requested, changes=changes)
         return deletion.find_reason_to_keep(state, Successor(newer_step))
+
+
+def _is_copied_whole(before: Inventory, now: Inventory) -> bool:
+    """Whether the names and sizes are the same, and all files have kept their times or none. An edit changes some."""
+    if {name: facts[:1] for name, facts in before.items()} != {name: facts[:1] for name, facts in now.items()}:
+        return False
+    return len({is_same_second(facts[1], now[name][1]) for name, facts in before.items() if facts}) == 1
+
+
+def find_rewritten(entries: list[Entry], event: str) -> set[str]:
+    """Return the paths of the extra saves, recorded as `event`, to which the program has written afterwards."""
+    newest: dict[str, Entry] = {}
+    rewritten = set()
+    for entry in entries:
+        if entry["event"] == event:
+            newest[entry["path"]] = entry
+            rewritten.discard(entry["path"])
+        elif newest and entry["event"] in ("written", "moved", "saving"):
+            path = Path(entry.get("target") or entry["path"])
+            for name in newest.keys() & map(str, (path, *path.parents)):
+                # Within an attempt, only the entries of one rank are in order.
+                if entry["attempt"] > newest[name]["attempt"] or entry["rank"] == newest[name]["rank"]:
+                    rewritten.add(name)
+    return rewritten
 
 
 def describe_changes(name: str, records: list[ExtraRecord]) -> str:

@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.formats.checkpoint import deletion
 from zrun.formats.checkpoint.deletion import Occasion, SavedState
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves.extra_record import ExtraRecord, describe_changes, stamp_of
+from zrun.restart.script_saves.digest import take_digest
+from zrun.restart.script_saves.extra_record import ExtraRecord, describe_changes, find_rewritten, stamp_of
 from zrun.restart.script_saves.file_events import FileEvent
 from zrun.restart.script_saves.inventory import take_inventory
 from zrun.restart.script_saves.scratch_folders import ScratchFolders
@@ -31,7 +33,7 @@ class ExtraSaves:
     """One rank's view of the job's extra saves, in all attempts. No method is collective.
 
     A path is an extra save only while it fits its *stamp*: the recorded size and time of its largest file. So one that
-    the program overwrites, or that the user renames or copies, is theirs from then on.
+    the program overwrites, or that the user renames or copies elsewhere, is theirs from then on.
 
     zrun deletes an extra save only while it has exactly the recorded files. One to which someone has added files stays,
     and still counts for no rotation of the program.
@@ -68,7 +70,18 @@ class ExtraSaves:
     def take_over(self, earlier: list[Entry]) -> None:
         """Learn the extra saves of the earlier attempts, and delete their hidden folders. Call before the script."""
         self._records = [ExtraRecord.from_entry(entry) for entry in earlier if entry["event"] == _SAVED]
+        self._follow_copy(find_rewritten(earlier, _SAVED))
         self.scratch.clear_earlier(earlier)
+
+    def _follow_copy(self, rewritten: set[str]) -> None:
+        """Accept the times that a copy of the project has given the saves.
+
+        The `rewritten` ones are the program's, even if it has saved the same content there.
+        """
+        newest = {record.path: index for index, record in enumerate(self._records) if record.path not in rewritten}
+        for index in newest.values():
+            with suppress(OSError), self.pause_file_tracking():
+                self._records[index] = reads.retry(self._records[index].after_copy)
 
     # Looking up
 
@@ -118,6 +131,7 @@ class ExtraSaves:
             stamp=None if is_remote(name) else stamp_of(files or Path(name)),
             facts=facts,
             files=None,
+            digest=None if is_remote(name) else take_digest(files or Path(name), self.pause_file_tracking),
         )
         with suppress(OSError):  # without a list of its files, the save is never deleted
             record = record._replace(files=take_inventory(files or name))
@@ -130,7 +144,8 @@ class ExtraSaves:
         record = self._newest_at(name)
         with suppress(OSError), self.pause_file_tracking():
             if (files := take_inventory(name)) != record.files:
-                self._enter(record._replace(files=files, stamp=stamp_of(Path(name))))
+                digest = take_digest(Path(name), self.pause_file_tracking)
+                self._enter(record._replace(files=files, stamp=stamp_of(Path(name)), digest=digest))
 
     def _newest_at(self, name: str) -> ExtraRecord:
         newest: ExtraRecord = next(record for record in reversed(self._records) if record.path == name)
