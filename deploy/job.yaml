@@ -21,7 +21,7 @@ spec:
       restartPolicy: Never    # OnFailure would start a failed or stopped job again
       terminationGracePeriodSeconds: 630
       securityContext:
-        runAsNonRoot: true
+        runAsNonRoot: true    # for an image that runs as root, add runAsUser: 1000
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}

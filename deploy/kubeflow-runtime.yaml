@@ -38,7 +38,7 @@ spec:
                   restartPolicy: Never    # OnFailure would start a failed or stopped job again
                   terminationGracePeriodSeconds: 630
                   securityContext:
-                    runAsNonRoot: true
+                    runAsNonRoot: true    # for an image that runs as root, add runAsUser: 1000
                     fsGroup: 1000
                     fsGroupChangePolicy: OnRootMismatch
                     seccompProfile: {type: RuntimeDefault}
@@ -46,6 +46,9 @@ spec:
                     - name: node
                       image: zrun:latest
                       imagePullPolicy: IfNotPresent
+                      env:
+                        # The seconds for which the pods wait for one that has no node yet. Then the TrainJob fails.
+                        - {name: PET_RDZV_CONF, value: timeout=86400}
                       securityContext:
                         allowPrivilegeEscalation: false
                         capabilities: {drop: [ALL]}

@@ -25,6 +25,7 @@ from zrun.core.states import JobState, exit_code_of
 from zrun.render.job import FINAL_CODES, dump_manifests
 from zrun.render.pods import ClusterConfig, build_pod
 from zrun.spec.job import JobSpec, Placement
+from zrun.spec.load import load_job
 
 ROOT = Path(__file__).resolve().parents[2]
 BASE = ROOT / "deploy" / "kubernetes"
@@ -233,12 +234,35 @@ def test_the_manuals_job_and_runtime_are_valid_and_have_the_same_policies() -> N
     check(job)
     check(runtime)
     del launched(job)["command"]
+    del launched(runtime)["env"]  # the wait for other pods
     for key in ("podFailurePolicy", "template"):
         assert jobs(runtime)[0]["template"]["spec"][key] == job["spec"][key]
     _, preempted, ends = (rule.get("onExitCodes") for rule in job["spec"]["podFailurePolicy"]["rules"])
     assert preempted["values"] == [Exit.PREEMPTED]
     assert ends["operator"] == "NotIn"
     assert set(ends["values"]).isdisjoint(FINAL_CODES)
+
+
+@pytest.mark.parametrize(("nodes", "wait_s"), [(1, None), (2, 24 * 3600)])
+def test_the_runtimes_pods_wait_a_day_for_each_other(nodes, wait_s, tmp_path, monkeypatch, capsys) -> None:
+    (runtime,) = documents((ROOT / "deploy/kubeflow-runtime.yaml").read_text())
+    variables = {variable["name"]: variable["value"] for variable in launched(runtime)["env"]}
+    variables |= {
+        "PET_NNODES": str(nodes),
+        "PET_NODE_RANK": "0",
+        "PET_MASTER_ADDR": "first",
+        "PET_MASTER_PORT": "29500",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+
+    assert main(["--dry-run", "train.py"]) == 0
+    output = capsys.readouterr()
+    Path("job.yaml").write_text(output.out)
+    assert load_job(Path("job.yaml")).placement.wait_s == wait_s
+    assert ("ignoring --rdzv-conf" in output.err) == (nodes == 1)
 
 
 def test_the_template_for_openshift_leaves_the_user_and_group_open(rendered: Any) -> None:

@@ -45,6 +45,7 @@ def kubeflow_job(name):
     pod["subdomain"] = name
     pod["containers"][0]["command"] = trainer["command"]
     pod["containers"][0]["env"] = [
+        *pod["containers"][0]["env"],
         *trainer["env"],
         *({"name": key, "value": value} for key, value in variables.items()),
         {"name": "PET_NODE_RANK", "valueFrom": {"fieldRef": index}},
