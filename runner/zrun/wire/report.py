@@ -143,6 +143,8 @@ class Protection(msgspec.Struct, frozen=True):
     """About how long a resume would read data again, or 0 if that is only a moment."""
     missing: tuple[str, ...] = ()
     """The attributes of its datasets that change, and that a resume would not restore."""
+    has_save_to_pass: bool = False
+    """The script has taken no step, but has saved, and a restart would get `restart.args` for that save."""
 
 
 class MemoryCopy(msgspec.Struct, frozen=True):

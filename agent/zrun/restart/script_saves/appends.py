@@ -52,6 +52,8 @@ class Appends:
         """zrun's own folders, whose files are not the script's data."""
         self._reported_paths: set[str] = set()
         """The absolute paths that `on_event` has dealt with. Their links are not resolved."""
+        self.has_appended = False
+        """The script has opened a data file for appending."""
         self.emptied_paths: set[str] = set()
         """The real paths that the script has overwritten or deleted."""
 
@@ -77,6 +79,7 @@ class Appends:
             return
         self._reported_paths.add(path)
         if (size := _regular_file_size(path)) is not None:
+            self.has_appended = True
             self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied_paths)
 
 

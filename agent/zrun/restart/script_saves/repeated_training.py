@@ -24,8 +24,8 @@ from zrun.watch.rank.since_save import SinceSave
 _IN_CLEANUP: Final = "saved-in-cleanup"
 """A ledger event: the save of `step` was begun only after an exception, which may have interrupted the training."""
 _HINT: Final = (
-    "fix the error, and run what follows the training on the saved weights. To train again from step 1 instead, run "
-    "`zrun resume`"
+    "fix the error. zrun cannot tell whether the training was over, so check that step before you use the weights. To "
+    "train again from step 1, run `zrun resume`"
 )
 
 

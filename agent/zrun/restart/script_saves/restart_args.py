@@ -63,9 +63,15 @@ def _on_this_node(rank: RankContext) -> list[str]:
             if not names_checkpoint:
                 return words if tracker.can_resume() else []
             # Saves are *mixed* if several process groups have made them. No one checkpoint would suit all of those.
-            if not tracker.handover.has_mixed_saves and (checkpoint := tracker.handover.newest) is not None:
+            if tracker.handover.has_mixed_saves:
+                return []
+            if (checkpoint := tracker.handover.newest) is not None:
                 tracker.handover.passed_checkpoint = checkpoint  # to check later that the script has resumed from it
                 return [checkpoint.fill_placeholders(word) for word in words]
+            # Without a torch optimizer, zrun knows no step, so only a number in the save's name can stand for one.
+            early = tracker.handover.newest_early
+            if early is not None and (early.number is not None or not any("{step}" in word for word in words)):
+                return [early.fill_placeholders(word) for word in words]
     return []
 
 

@@ -18,7 +18,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import held_files, rescue_saves
+from zrun.restart.script_saves import held_files, latest, rescue_saves
 from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
@@ -163,6 +163,20 @@ class Tracker:
         """Pass on a file operation that is about to happen. Any thread may call this."""
         for listener in tuple(self.listeners):
             listener(event)
+        if self.recorder.early_saves.has_state and not self._training.step:
+            self._report_save_to_pass()
+
+    def _report_save_to_pass(self) -> None:
+        """Tell the coordinator that `restart.args` would resume a script without steps, so that it may be restarted."""
+        protection = self._training.protection_reporter
+        settings = self.rank.settings
+        if protection.has_save_to_pass or not settings.restart_args or settings.resume == "never":
+            return
+        # Before a backward pass, a file is a checkpoint only by its name, which is enough for a flag like `--resume`.
+        is_flag = not any(map(latest.PLACEHOLDER.search, settings.restart_args))
+        if protection.has_early_passes or (is_flag and self.appends.has_appended):
+            protection.has_save_to_pass = True
+            protection.report_no_optimizer()
 
     # The script's progress
 

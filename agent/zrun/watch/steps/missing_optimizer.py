@@ -10,7 +10,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _PASSES_WITHOUT_OPTIMIZER: Final = 20
-_PASSES_WITHOUT_STEP: Final = 1000
+PASSES_WITHOUT_STEP: Final = 1000
 """If an optimizer exists, the script may be accumulating gradients for this long."""
 
 
@@ -20,15 +20,13 @@ def check(rank: RankContext, passes: int) -> None:
     Call after each backward pass that precedes the first step. A later step corrects the report.
     """
     protection = training_of(rank).protection_reporter
-    protection.has_early_passes = True
-    if rank.rank != 0 or passes not in (_PASSES_WITHOUT_OPTIMIZER, _PASSES_WITHOUT_STEP):
+    protection.early_passes = passes
+    if rank.rank != 0 or passes not in (_PASSES_WITHOUT_OPTIMIZER, PASSES_WITHOUT_STEP):
         return
     if passes == _PASSES_WITHOUT_OPTIMIZER and has_optimizer():
         return
 
-    # Tell the agent that nothing protects this loop's work. With `is_due`, a step that does come reports again.
-    protection.report((), "no-optimizer")
-    protection.is_due = True
+    protection.report_no_optimizer()
     if rank.settings.capture_loop:
         rank.report_risk(
             LOOP_NOT_CAPTURED,

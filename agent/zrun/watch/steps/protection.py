@@ -34,14 +34,20 @@ class ProtectionReporter:
         """The first few dataset attributes that a resume would not restore."""
         self.has_loaded: Callable[[], bool | None] = lambda: None
         """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
-        self.has_early_passes = False
-        """The script has made a backward pass before zrun counted any step, as when it has no torch optimizer."""
+        self.early_passes = 0
+        """The script's backward passes before zrun counted any step, as when it has no torch optimizer."""
+        self.has_save_to_pass = False
+        """The script has saved before any step, and a restart would get `restart.args` for that save."""
         self.has_split_stream = False
         """The data is a stream that continues at the right sample only with the same number of ranks."""
         self.global_batches: list[int] = []
         """The old and the new global batch size, if the attempt has resumed with another one."""
         self._rank = rank
         self._reported: tuple[object, ...] = ()
+
+    @property
+    def has_early_passes(self) -> bool:
+        return self.early_passes > 0
 
     def note_reread(self, seconds: float) -> None:
         """Note for how long a resume would read data again. Only a change of over 25 % is reported."""
@@ -56,6 +62,11 @@ class ProtectionReporter:
         if names[:_MAX_NAMES] != self.missing:
             self.missing = names[:_MAX_NAMES]
             self.is_due = True
+
+    def report_no_optimizer(self) -> None:
+        """Say that zrun neither counts nor saves this loop's work. A step that does come corrects that."""
+        self.report((), "no-optimizer")
+        self.is_due = True
 
     def report(self, savers: Sequence[Saver], loop: str) -> None:
         """Send the facts if they have changed. Protection in wire/report.py explains the values.
@@ -78,10 +89,12 @@ class ProtectionReporter:
             loop = "generator"
 
         has_loaded = self.has_loaded()
+        has_save_to_pass = self.has_save_to_pass and loop == "no-optimizer"
         facts = (
             saver,
             loop,
             has_loaded,
+            has_save_to_pass,
             self.has_split_stream,
             self.global_batches,
             self.reread_s,
@@ -90,6 +103,8 @@ class ProtectionReporter:
         if facts != self._reported:
             self._reported = facts
             fields: RankEventFields = {"saver": saver, "loop": loop, "has_loaded": has_loaded}
+            if has_save_to_pass:
+                fields["has_save_to_pass"] = True
             if self.has_split_stream:
                 fields["ranks"] = self._rank.world_size
             if self.global_batches:

@@ -184,6 +184,7 @@ class RankEventFields(TypedDict, total=False):
     saver: str
     loop: str
     has_loaded: bool | None
+    has_save_to_pass: bool
     reread_s: int
     missing: list[str]
     global_batches: list[int]

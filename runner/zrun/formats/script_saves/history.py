@@ -21,6 +21,10 @@ PUT_BACK: Final = "put-back"
 """A ledger event: the set-up of the attempt `removed_in` had deleted `path`, and zrun has restored it."""
 CONCURRENT_GROUPS: Final = "concurrent-groups"
 """A ledger event: process groups have trained at the same time, so one SaveId may stand for several saves."""
+EARLY_FOLDER: Final = "made-early"
+"""A ledger event: the folder `path` was made after that many backward `passes`, but before any step."""
+EARLY_SAVES_CUT: Final = "early-saves-cut"
+"""A ledger event: the rank has written too many files before any step, so its further ones are not recorded."""
 
 
 class SaveId(NamedTuple):
@@ -42,6 +46,8 @@ class SavedFile:
     """The save whose weights the file holds. None if that is unknown, as for a write in the background."""
     step: int = 0
     """The steps that were complete when its writing began."""
+    is_early: bool = False
+    """It was written after a backward pass, but before any step."""
 
 
 Files = dict[Path, SavedFile]
@@ -65,7 +71,9 @@ def existing_saved_files(entries: Sequence[Entry]) -> Files:
                 is_of_set_up = previous is None and entry["setup"] and has_steps
                 if not is_of_set_up:
                     kind = Kind(entry["kind"])
-                    files[path] = SavedFile(entry["attempt"], entry["rank"], kind, save_of(entry), entry.get("step", 0))
+                    step = entry.get("step", 0)
+                    is_early = "passes" in entry
+                    files[path] = SavedFile(entry["attempt"], entry["rank"], kind, save_of(entry), step, is_early)
             case "logged" if has_steps:
                 files[Path(entry["path"])] = SavedFile(entry["attempt"], entry["rank"], Kind.OTHER)
             case "moved":

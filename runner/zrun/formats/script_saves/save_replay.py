@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from zrun.formats.script_saves.file_types import Holds, Kind
-from zrun.formats.script_saves.history import SaveId, save_of
+from zrun.formats.script_saves.history import EARLY_FOLDER, EARLY_SAVES_CUT, SaveId, save_of
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.saves import Save
 
@@ -30,6 +30,28 @@ def replay_saves(entries: Sequence[Entry]) -> list[Save]:
     replay = _Replay(world_sizes)
     for entry in entries:
         replay.apply(entry)
+    return sorted(replay.saves.values(), key=lambda save: save.id)
+
+
+def replay_early_saves(entries: Sequence[Entry]) -> list[Save]:
+    """Return the saves of a job that has taken no step, oldest first. Their ids count backward passes, not steps."""
+    if any(entry["event"] in ("stepped", "session", EARLY_SAVES_CUT) for entry in entries):
+        return []
+
+    replay = _Replay({})
+    passes_by_writer: dict[tuple[int, int], int] = {}
+    for entry in entries:
+        writer = (entry["attempt"], entry["rank"])
+        passes_before = passes_by_writer.get(writer, 0)
+        passes = entry.get("passes", passes_before)
+        passes_by_writer[writer] = passes
+        if passes > passes_before:  # the rank has trained on after its last save
+            replay.apply(entry | {"event": "continued", "step": passes_before})
+        event = "made" if entry["event"] == EARLY_FOLDER else entry["event"]
+        if "passes" in entry:
+            replay.apply(entry | {"event": event, "step": passes, "setup": False, "save": [entry["attempt"], passes]})
+        elif event in ("moved", "removed"):
+            replay.apply(entry | {"step": passes})
     return sorted(replay.saves.values(), key=lambda save: save.id)
 
 

@@ -207,6 +207,7 @@ def _take_protection(record: AttemptRecord, note: RankEvent) -> None:
         global_batches=tuple(note.get("global_batches", ())),
         reread_s=note.get("reread_s", 0),
         missing=tuple(note.get("missing", ())),
+        has_save_to_pass=note.get("has_save_to_pass", False),
     )
 
 

@@ -68,10 +68,12 @@ class FileOperations:
 
     def on_event(self, event: FileEvent) -> None:
         if event.operation is Operation.READ and self._resumption.awaits_read:
-            self._resumption.read(self._output.home_of(event.path), event.path)
+            self._read(event.path)
         elif event.operation is Operation.WRITE:
             path = staging.final_name(event.path)
-            self._write(path, event.kind or file_types.kind_of_name(path), event.state_parts)
+            self._write(
+                path, event.kind or file_types.kind_of_name(path), event.state_parts, is_serialized=not event.flags
+            )
         elif event.operation is Operation.MAKE_FOLDER:
             self._recorder.record_folder(staging.final_name(event.path))
         elif event.target is not None:  # only a move has a target
@@ -88,12 +90,20 @@ class FileOperations:
         """
         return any(path.is_relative_to(directory / CONTROL) for directory in self._recorder.ignored_dirs)
 
-    def _write(self, path: Path, kind: Kind, holds: Holds | None) -> None:
+    def _read(self, place: Path) -> None:
+        path = self._output.home_of(place)
+        file = self._earlier.get(path)
+        # Without steps, the first backward pass ends the set-up. A later read, as of the best model, is no resume.
+        if not (file is not None and file.is_early and self._training.protection_reporter.has_early_passes):
+            self._resumption.read(path, place)
+
+    def _write(self, path: Path, kind: Kind, holds: Holds | None, *, is_serialized: bool) -> None:
         """Back up what the write will overwrite, and record the new file.
 
         `kind` is STATE for a checkpoint's data, and AUXILIARY for a file that accompanies it. For any other file it is
         OTHER, which is 0, so `if kind` asks whether a file is part of a save.
-        `holds` lists the parts of the training state in the file, if they are known.
+        `holds` lists the parts of the training state in the file, if they are known. A file `is_serialized` by
+        `torch.save` or safetensors, as opposed to being opened by Python.
         """
         # The backup below depends on whether the script has resumed, so have that decided first.
         if kind is Kind.STATE and self._recorder.is_tracked(path):
@@ -103,7 +113,8 @@ class FileOperations:
         # Whatever its name, a file that was part of an earlier attempt's save is part of a save again.
         if not kind and earlier_file is not None:
             kind = earlier_file.kind
-        self._recorder.record_file(path, kind, known=earlier_file is not None, holds=holds)
+        is_known = earlier_file is not None and not (earlier_file.is_early and earlier_file.kind is Kind.OTHER)
+        self._recorder.record_file(path, kind, known=is_known, holds=holds, is_serialized=is_serialized)
 
     def _back_up(self, path: Path, *, in_place: bool) -> None:
         """Keep what is at `path`, if it may still be needed. `in_place` means that it is overwritten, not unlinked."""

@@ -19,6 +19,7 @@ from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import repeated_training, staging
 from zrun.restart.script_saves.recording.async_saves import AsyncSave, AsyncSaves
+from zrun.restart.script_saves.recording.early_saves import EarlySaves
 from zrun.restart.script_saves.recording.open_save import OpenSave
 from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.restart.verify.verification import verifier_of
@@ -48,6 +49,8 @@ class SaveRecorder:
         self._state_folder: Path | None = None
         """The folder of the save in progress. Other files that appear there may belong to it."""
         self._async_saves = AsyncSaves()
+        self.early_saves = EarlySaves(rank, ledger)
+        """Knows what a script without a torch optimizer has saved."""
 
         self._rank = rank
         self._ledger = ledger
@@ -71,14 +74,22 @@ class SaveRecorder:
         A save may be cut off before its first file, and a script may take its empty directory for a checkpoint.
         """
         is_named_like_save = re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)
-        is_new = self._resumption.has_taken_step and self.is_tracked(path) and not path.exists()
-        if is_named_like_save and is_new and not file_types.is_temporary(path):
+        is_training = self._resumption.has_taken_step or self.early_saves.passes
+        is_new = is_training and self.is_tracked(path) and not path.exists()
+        if not is_named_like_save or not is_new or file_types.is_temporary(path):
+            return
+        if self._resumption.has_taken_step:
             self._enter_in_save("made", path)
+        else:
+            self.early_saves.record_folder(path)
 
-    def record_file(self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None) -> None:
+    def record_file(
+        self, path: Path, kind: Kind, *, known: bool, holds: Holds | None = None, is_serialized: bool = False
+    ) -> None:
         """Enter a file in the ledger if it is part of a save.
 
         It is `known` if an earlier attempt has saved it too. `holds` says whether it has weights or optimizer state.
+        It `is_serialized` if `torch.save` or safetensors writes it.
         """
         if not self.is_tracked(path):
             return
@@ -92,16 +103,23 @@ class SaveRecorder:
         )
         # Before the training, a script also writes caches and converted data, which are no saves.
         may_be_save = has_trained or known or (kind is Kind.STATE and file_types.is_named_checkpoint(path))
-        if not kind or not may_be_save:
+        passes = 0 if has_trained else self.early_saves.passes
+        if passes and not may_be_save and (is_serialized or kind is Kind.STATE):
+            early_kind = self.early_saves.admit(kind, len(self.save_ids_by_path))
+            if early_kind is None:
+                return
+            kind = early_kind
+        elif not kind or not may_be_save:
             return
+        self.early_saves.has_state |= not has_trained and kind is Kind.STATE
 
         if path.suffix == ".distcp":
             holds = self.contents_of_shards.get(path.parent)
         async_save = self._find_async_save(path)
         save = async_save.id if async_save else self._current_save()
         self.save_ids_by_path[path] = save
-        is_new = not path.exists()
-        self._enter_in_save("written", path, kind=kind, setup=not has_trained, save=save, new=is_new, holds=holds)
+        fields = {"kind": kind, "setup": not has_trained, "save": save, "new": not path.exists(), "holds": holds}
+        self._enter_in_save("written", path, **fields, **({"passes": passes} if passes else {}))
 
         if async_save is not None:
             async_save.has_files = True

@@ -14,10 +14,11 @@ _MAX_FILES: Final = 1000
 
 
 class UncountedSaves:
-    """Such a script takes no step that zrun could count, so none of its files is known as a checkpoint.
+    """Such a script takes no step that zrun could count, and may save in a format that zrun does not know.
 
-    This records the files that it writes after its first backward pass. A restart that reads one of them before its
-    own first backward pass may have resumed, and is not said to have started over.
+    This records all files that it writes after its first backward pass. A restart that reads one of them before its
+    own first backward pass may have resumed, and is not said to have started over. See early_saves.py for those that
+    count as saves.
     """
 
     def __init__(self, rank: RankContext, ledger: Ledger, entries: list[Entry]) -> None:

@@ -179,7 +179,8 @@ class ResumeEvidence:
         for path in reversed(self.checkpoints):
             # A file that this attempt has replaced or deleted was still there when the script could have resumed.
             is_replaced_or_deleted = path not in self._earlier_files
-            if is_replaced_or_deleted or _is_usable(path):
+            # A script that takes steps has written an early file to prepare its training, and not as a checkpoint.
+            if not self.checkpoints[path].is_early and (is_replaced_or_deleted or _is_usable(path)):
                 newest_first.append(path)
         # `min` takes the first path whose file and folder are not named like `best`. Such a copy is the last resort.
         return min(newest_first, key=saves.named_best, default=None)
