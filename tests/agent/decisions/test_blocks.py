@@ -129,6 +129,22 @@ def test_a_block_that_sleeps_in_a_save_or_beside_stalled_storage_is_blocked(flag
     assert seconds_to_kill(in_blocks(0), ({"flags": flags}, {}), **work) == (limit_s and about(limit_s))
 
 
+@pytest.mark.parametrize(
+    ("beats", "logger", "limit_s"),
+    [
+        pytest.param((AWAITS, IN_COLLECTIVE), 1, 2, id="in the training's collective"),
+        pytest.param((AWAITS, IN_COLLECTIVE), 0, 2, id="in the cleanup's collective"),
+        pytest.param((AWAITS, IN_COLLECTIVE | {"flags": Flag.SAVING}), 1, None, id="in a tracked save"),
+        pytest.param(({"flags": Flag.AWAITS_PEERS | Flag.IN_SAVE_CALL}, IN_COLLECTIVE), 0, None, id="in a save's call"),
+        pytest.param(({}, IN_COLLECTIVE), 0, None, id="a cleanup that may be waiting for the child"),
+        pytest.param((AWAITS, {}), 1, None, id="a rank that may be waiting for the child"),
+    ],
+)
+def test_an_old_childs_slow_writes_are_no_save_while_its_rank_awaits_peers(beats, logger, limit_s):
+    work = {"writing": [logger], "logging": [logger], "moving_data": [logger]}
+    assert seconds_to_kill(in_blocks(0), beats, **work) == (limit_s and about(limit_s))
+
+
 def test_the_writes_of_a_rank_that_trains_on_are_no_save():
     play = in_blocks(0)
     assert seconds_to_kill(play, (AWAITS, {}), within_s=10, writing=[1]) is None

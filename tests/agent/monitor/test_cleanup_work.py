@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import time
 
 import pytest
 from tests.e2e.conftest import until
@@ -54,3 +55,43 @@ def test_a_save_writes_or_is_blocked_in_a_file_system(tmp_path, name):
         finally:
             process.kill()
     assert writing == ({process.pid} if is_save else set())
+
+
+WITH_CHILD = """
+import os, subprocess, sys
+loop = "while read size; do head -c $size /dev/zero >> log; echo; done"
+child = subprocess.Popen(["bash", "-c", loop], stdin=-1, stdout=-1)
+for line in sys.stdin:
+    own, childs = line.split()
+    open("state", "ab", buffering=0).write(bytes(int(own)))
+    os.write(child.stdin.fileno(), f"{childs}\\n".encode())
+    child.stdout.readline()
+    print(flush=True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("is_old", "own_bytes", "childs_bytes", "is_logging"),
+    [(True, 0, 3000, True), (True, 0, 300_000, False), (True, 3000, 3000, False), (False, 0, 3000, False)],
+    ids=["a logger", "a fast save", "a save beside a logger", "a child of the cleanup"],
+)
+def test_only_slow_writes_below_a_child_from_before_the_fault_may_be_logging(
+    tmp_path, is_old, own_bytes, childs_bytes, is_logging
+):
+    raised_at = time.time()
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", WITH_CHILD], cwd=tmp_path, text=True, **pipes) as process:
+
+        def write(own, childs):
+            print(own, childs, file=process.stdin, flush=True)
+            process.stdout.readline()
+
+        write(0, 0)
+        worker = WorkerRecord(0, process.pid)
+        worker.in_flight_error = {"at": time.time() + 1 if is_old else raised_at}
+        work = CleanupWork()
+        work.measure([worker], Sampler(), 1.0)
+        write(own_bytes, childs_bytes)
+        measured = work.measure([worker], Sampler(), 2.0)
+    assert measured.writing == {process.pid}
+    assert measured.logging == ({process.pid} if is_logging else set())

@@ -182,6 +182,8 @@ class WorkMeasured:
     """These have written files or uploaded as a save does, or were blocked in a file system."""
     is_storage_stalled: bool = False
     """The job's folders do not answer the agent either."""
+    logging: frozenset[int] = frozenset()
+    """Those of `writing` whose only writes were slow ones by a child that is older than the fault."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,17 +1,24 @@
 """Judges what the ranks do once their attempt is ending, and above all whether they are saving.
 
-A save may use any library, thread or child process, so it is recognized by its bytes.
+A save may use any library, thread or child process, so it is recognized by its bytes. An *old child* is one
+that the rank has started before the fault, with all processes below it. It may be a logger.
 """
 
 import math
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from zrun.agent.decisions.events import WorkMeasured
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor.blocked_threads import file_calls
 from zrun.agent.monitor.process_sample import BUSY_IO, LEAST_BYTES_PER_S, WINDOW_S, WORKING_CPU
-from zrun.agent.monitor.sampler import Sampler, Totals, transferred
+from zrun.agent.monitor.sampler import Sampler, Totals, began_since, transferred
+from zrun.core.host import procfs
+
+_REPORT_DELAY_S: Final = 0.5
+"""A rank notices its exception up to this much later, and its cleanup may have started a child by then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +27,7 @@ class _Sample:
     collectives: int
     file_calls: frozenset[tuple[str, str]]
     """Each thread that sleeps in a call to a file system, with that call."""
+    written_by_old_children: int
 
 
 class CleanupWork:
@@ -28,20 +36,24 @@ class CleanupWork:
     def __init__(self) -> None:
         self._samples: dict[int, _Sample] = {}
         self._sampled_at = 0.0
+        self._fault_at: float | None = None
 
     def measure(self, workers: Sequence[WorkerRecord], sampler: Sampler, now: float) -> WorkMeasured | None:
         """Return what the ranks have done since the last result, or None if it is too early to tell."""
         elapsed_s = now - self._sampled_at
         if not workers or elapsed_s < WINDOW_S:
             return None
+        if self._fault_at is None:
+            self._fault_at = _find_fault_time(workers)
         rank_pids = {worker.pid for worker in workers}
         earlier = self._samples
-        self._samples = {worker.pid: _sample(worker, rank_pids, sampler, now) for worker in workers}
+        self._samples = {worker.pid: _sample(worker, rank_pids, sampler, self._fault_at, now) for worker in workers}
         self._sampled_at = now
 
         computing = set()
         moving_data = set()
         writing = set()
+        logging = set()
         for pid in earlier.keys() & rank_pids:
             sample = self._samples[pid]
             before = earlier[pid].totals
@@ -55,19 +67,38 @@ class CleanupWork:
                 moving_data.add(pid)
 
             # The output reaches its files with a delay, so a rank that prints much may seem to write a part of that.
-            writes = written >= max(LEAST_BYTES_PER_S * elapsed_s, printed)
+            least_written = max(LEAST_BYTES_PER_S * elapsed_s, printed)
             # A series of gloo's collectives is traffic too, but may be an endless loop.
             uploads = traffic >= BUSY_IO * elapsed_s and sample.collectives == earlier[pid].collectives
-            if writes or uploads or earlier[pid].file_calls & sample.file_calls:
+            # A write is counted only once it returns, so even a fast save shows no bytes during a long call.
+            if uploads or earlier[pid].file_calls & sample.file_calls:
                 writing.add(pid)
+            elif written >= least_written:
+                writing.add(pid)
+                by_old_children = sample.written_by_old_children - earlier[pid].written_by_old_children
+                if written - by_old_children < least_written and by_old_children < BUSY_IO * elapsed_s:
+                    logging.add(pid)
         is_stalled = sampler.storage_may_block(math.inf)
-        return WorkMeasured(frozenset(computing), frozenset(moving_data), frozenset(writing), is_stalled)
+        return WorkMeasured(
+            frozenset(computing), frozenset(moving_data), frozenset(writing), is_stalled, frozenset(logging)
+        )
 
 
-def _sample(worker: WorkerRecord, rank_pids: set[int], sampler: Sampler, now: float) -> _Sample:
+def _find_fault_time(workers: Sequence[WorkerRecord]) -> float:
+    """Return the monotonic time of these ranks' first exception. Without one, the node has only now met the fault."""
+    errors = [error for worker in workers for error in (worker.in_flight_error, worker.error_report) if error]
+    ages_s = [time.time() - error["at"] + _REPORT_DELAY_S for error in errors if error.get("at")]
+    return time.monotonic() - max(ages_s, default=0.0)
+
+
+def _sample(worker: WorkerRecord, rank_pids: set[int], sampler: Sampler, fault_at: float, now: float) -> _Sample:
     totals = sampler.read(worker, rank_pids, now, in_full=True)
+    children = filter(None, map(procfs.read_stat, procfs.children(worker.pid)))
+    old_children = {child.pid for child in children if not began_since(child, fault_at)}
+    others = {worker.pid, *procfs.descendants(worker.pid, old_children)}
     return _Sample(
         totals,
         collectives=worker.heartbeat.collectives_entered if worker.heartbeat is not None else 0,
         file_calls=frozenset(call for pid in totals.family for call in file_calls(pid)),
+        written_by_old_children=sum(count for pid, count in totals.written_by_pid.items() if pid not in others),
     )

@@ -49,6 +49,7 @@ class Totals:
     """Both count system calls, also those on a pipe or the output."""
     family: Sequence[int] = ()
     """The pids, the rank's first."""
+    written_by_pid: Mapping[int, int] = field(default_factory=dict)
 
 
 class Sampler:
@@ -85,6 +86,7 @@ class Sampler:
             read_bytes=read,
             written_bytes=written,
             family=family,
+            written_by_pid={pid: count for pid, (_, count, _) in zip(family, counters, strict=True)},
         )
         if not in_full:
             return totals
@@ -120,12 +122,16 @@ def count_sleeps(pid: int) -> int:
 
 def has_new_child(descendants: Sequence[int], still_since: float) -> bool:
     """Whether a process that began during the stall is alive. It may work elsewhere, as ssh or `sbatch --wait` do."""
-    # In this order, a delay between the two clock reads cannot hide a child that started as the stall began.
-    offset_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
-    stall_start_tick = (still_since + offset_s) * procfs.TICKS_S
     children = filter(None, map(procfs.read_stat, descendants))
+    return any(child.alive and began_since(child, still_since) for child in children)
+
+
+def began_since(process: procfs.ProcessStat, at: float) -> bool:
+    """Whether the process was started at or after this monotonic time."""
+    # In this order, a delay between the two clock reads cannot hide a process that started just then.
+    offset_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
     # /proc gives a start time in whole clock ticks since the boot. One tick is allowed for rounding.
-    return any(child.alive and child.started >= int(stall_start_tick) - 1 for child in children)
+    return process.started >= int((at + offset_s) * procfs.TICKS_S) - 1
 
 
 def _cpu_s(pid: int) -> float:

@@ -49,8 +49,15 @@ def record_work(state: NodeState, event: WorkMeasured) -> None:
         # /proc does not show every wait for storage, such as that of an object store's client.
         may_save = Flag.IN_SAVE_CALL in worker.flags or (worker.is_in_block and event.is_storage_stalled)
         is_blocked = may_save and worker.pid not in event.computing and not _awaits_peers(worker)
-        if worker.pid in event.writing or is_blocked:
+        is_logging = worker.pid in event.logging and _discounts_old_children(state, worker)
+        if (worker.pid in event.writing and not is_logging) or is_blocked:
             worker.wrote_at = state.now
+
+
+def _discounts_old_children(state: NodeState, worker: WorkerRecord) -> bool:
+    """Whether the slow writes of an old child are taken for a logger's, which would hold up the restart for ever."""
+    is_in_save = bool(worker.flags & (Flag.SAVING | Flag.IN_SAVE_CALL))
+    return _awaits_peers(worker) and not is_in_save and not _is_interrupted(state, state.record.ending)
 
 
 def ranks_to_measure(state: NodeState) -> list[WorkerRecord]:
