@@ -18,6 +18,7 @@ import re
 import shutil
 import signal
 import tempfile
+import textwrap
 from pathlib import Path
 from typing import Final
 
@@ -64,9 +65,9 @@ def copy_example(folder: Path, save_steps: int) -> None:
 
     source = (folder / "train.py").read_text()
     edits = {
-        r"^parser = ": 'mark("imported")\nparser = ',
+        r"^    parser = ": '    mark("imported")\n    parser = ',
         r"save_steps=[\w.]+": f"save_steps={save_steps}",
-        r"^trainer\.train\(\)$": TRAINING,
+        r"^    trainer\.train\(\)$": textwrap.indent(TRAINING, "    "),
     }
     for pattern, replacement in edits.items():
         source, count = re.subn(pattern, replacement, source, flags=re.MULTILINE)

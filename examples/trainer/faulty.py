@@ -62,20 +62,25 @@ class Report(TrainerCallback):
             torch.distributed.barrier()
 
 
-set_seed(0)
-arguments = TrainingArguments(
-    "outputs/faulty",
-    max_steps=options.steps,
-    per_device_train_batch_size=BATCH_SIZE,
-    dataloader_num_workers=options.workers,
-    learning_rate=3e-3,
-    logging_steps=100,
-    save_strategy="no",
-    use_cpu=True,
-    ddp_find_unused_parameters=False,
-    disable_tqdm=True,
-    report_to="none",
-)
-Trainer(model=Model(), args=arguments, train_dataset=Points(), callbacks=[Report()]).train()
-torch.distributed.barrier()
-torch.distributed.destroy_process_group()
+def main() -> None:
+    set_seed(0)
+    arguments = TrainingArguments(
+        "outputs/faulty",
+        max_steps=options.steps,
+        per_device_train_batch_size=BATCH_SIZE,
+        dataloader_num_workers=options.workers,
+        learning_rate=3e-3,
+        logging_steps=100,
+        save_strategy="no",
+        use_cpu=True,
+        ddp_find_unused_parameters=False,
+        disable_tqdm=True,
+        report_to="none",
+    )
+    Trainer(model=Model(), args=arguments, train_dataset=Points(), callbacks=[Report()]).train()
+    torch.distributed.barrier()
+    torch.distributed.destroy_process_group()
+
+
+if __name__ == "__main__":  # loader workers that are not forked import this script
+    main()
