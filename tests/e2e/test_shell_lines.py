@@ -110,6 +110,15 @@ def test_a_plain_loop_gets_one_warning_unless_it_has_a_zrun_of_its_own(folder):
     assert "at step 200" in output
 
 
+def test_a_plain_loop_below_a_refused_form_of_uv_is_told_the_reason(folder):
+    folder.write("loop.py", PLAIN)
+    folder.write("uv", '#!/bin/sh\nshift 3\nexec python "$@"\n')
+    (folder.folder / "uv").chmod(0o755)
+    output = folder.ends("./uv", "run", "--with", "six", "loop.py")
+    assert "restart it; uv deletes the environment of --with before the ranks start; add the packages" in output
+    assert "move `zrun`" not in output
+
+
 @pytest.mark.parametrize("start", ["", "trap '' INT;"], ids=["plain", "ignoring-ctrl-c"])
 def test_only_a_line_that_the_shell_awaits_is_a_job(folder, start):
     folder.write("uses.py", f"{UNUSED_IMPORT}print(sys.argv[1], os.environ['ZRUN_NAME'])")

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from zrun.cli.main import _starts_job, main
-from zrun.launch.command_form import Form, choose_form
+from zrun.launch.command_form import Form, choose_form, explain_refusal
 from zrun.spec.load import load_job
 
 
@@ -44,6 +44,29 @@ def test_the_form_of_a_command(command, bare, after_run):
     forms = [choose_form({"fresh": "1"}, command.split(), os.environ, says_run=says) for says in (False, True)]
     assert forms == [bare, after_run]
     assert choose_form({"nproc-per-node": "2"}, command.split(), os.environ, says_run=False) is Form.RANKS
+
+
+@pytest.mark.parametrize(
+    ("command", "advice", "working"),
+    [
+        ("uv run --with six train.py", "`uv add`, and leave out --with", "uv run train.py"),
+        ("uv run inline.py", "`uv run python inline.py`", "uv run python inline.py"),
+        ("uv -q run train.py", "`uv run -q train.py`", "uv run -q train.py"),
+        ("uv --project run run train.py", "put them after it", "uv run --project run train.py"),
+        ("uv --directory . run train.py", "leave out --directory", "uv run train.py"),
+        ("A=1 uv -q run --with=six train.py", "leave out --with", "A=1 uv run -q train.py"),
+    ],
+)
+def test_a_refused_form_of_uv_still_runs_and_names_one_that_becomes_a_job(tmp_path, command, advice, working):
+    (tmp_path / "inline.py").write_text("# /// script\n# dependencies = []\n# ///\n")
+    assert choose_form({}, command.split(), os.environ, says_run=False) is Form.LAUNCHER
+    assert advice in explain_refusal(command.split(), os.environ)
+    assert choose_form({}, working.split(), os.environ, says_run=False) is Form.COMMAND
+
+
+@pytest.mark.parametrize("command", ["bash all.sh", "uv run torchrun train.py", "uv -q tool run ruff", "uv", "uv run"])
+def test_other_commands_have_no_refusal(command):
+    assert explain_refusal(command.split(), os.environ) == ""
 
 
 def test_a_program_runs_unless_it_looks_like_a_mistyped_command():

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.spec.field_types.command import validate_command
-from zrun.spec.launchers import torchrun
+from zrun.spec.launchers import torchrun, wrappers
 from zrun.spec.launchers.translate import LAUNCHERS, translate
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.syntax.problem import Wrong
@@ -79,3 +79,14 @@ def choose_form(
     # The translation removes a leading `python`. If it has changed nothing, the user has named the script itself.
     is_given_as_script = translation.run == program or says_run
     return Form.RANKS if is_given_as_script and not is_tool else Form.COMMAND
+
+
+def explain_refusal(program: list[str], variables: Mapping[str, str]) -> str:
+    """Return why a wrapper such as `uv run` keeps zrun from running the command as a job, and what works, or ""."""
+    try:
+        translate(Translation(list(program), Path.cwd(), variables, once_per_node=True))
+    except wrappers.Refused as refusal:
+        return f"{refusal.message}; {refusal.suggestion}"
+    except Wrong:
+        pass
+    return ""

@@ -48,8 +48,5 @@ def _on_first_step(hooks: Patches, _optimizer: object) -> None:
     # One warning covers a script's workers and all members of a sweep. It omits the arguments, which may hold secrets.
     script = sys.argv[0]
     if script not in folder.note("unwatched", script):
-        patches.warn_once(
-            _FEATURE,
-            f"{script} is training, but zrun does not watch, save or restart it; "
-            "move `zrun` to the line that starts it, as in `zrun python train.py`",
-        )
+        advice = folder.context().refusal or "move `zrun` to the line that starts it, as in `zrun python train.py`"
+        patches.warn_once(_FEATURE, f"{script} is training, but zrun does not watch, save or restart it; {advice}")

@@ -70,6 +70,7 @@ class CommandContext:
         slurm_step: The host's SLURM_STEP_ID. A process with another value was started by an srun in the command.
         launch_warning: A warning for a launch to print, about settings of the host's job that do not apply to it.
         is_stage: The command is itself a line of another command, and may not be meant to train.
+        refusal: Why zrun cannot run the command itself as a job, and what to change, if a wrapper is the reason.
 
     """
 
@@ -90,6 +91,7 @@ class CommandContext:
     slurm_step: str = ""
     launch_warning: str = ""
     is_stage: bool = False
+    refusal: str = ""
 
     @property
     def disable_hooks(self) -> list[str]:

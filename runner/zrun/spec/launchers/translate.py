@@ -107,6 +107,9 @@ def _remove_launcher(translation: Translation) -> bool:
             wrappers.change_directory(translation)
         case [tool, "run", *_] if tool in wrappers.TOOLS:
             wrappers.translate(translation)
+        case ["uv", *_]:
+            wrappers.refuse_options_before_run(translation)
+            return False
         case ["env" | "exec" | "nohup", program, *_] if not program.startswith("-"):
             translation.run = rest
         case _ if _PYTHON.fullmatch(name):

@@ -26,7 +26,10 @@ _UV: Final = """
 TOOLS: Final = {"uv": _UV, "poetry": "-P --project", "conda": _CONDA, "mamba": _CONDA, "micromamba": _CONDA}
 """Each tool's options that take a value."""
 _TEMPORARY: Final = ("--with", "-w", "--with-editable", "--with-requirements", "--isolated", "--script", "-s")
-_KEEP_ENVIRONMENT: Final = "add the packages to the project with `uv add`, or create the environment in setup"
+
+
+class Refused(Wrong):
+    """A job cannot run this form of a tool's command. The suggestion names a form that it can run."""
 
 
 def change_directory(translation: Translation) -> None:
@@ -41,6 +44,22 @@ def change_directory(translation: Translation) -> None:
     translation.run = rest
 
 
+def refuse_options_before_run(translation: Translation) -> None:
+    """Raise Refused for `uv OPTIONS run`. uv accepts those options after `run` too."""
+    tool, *rest = translation.run
+    options = []
+    while rest and rest[0].startswith("-"):
+        options.append(rest.pop(0))
+        if rest and options[-1] in (*_UV.split(), "--directory"):
+            options.append(rest.pop(0))
+    if rest[:1] != ["run"]:
+        return
+
+    translation.run = [tool, "run", *options, *rest[1:]]
+    translate(translation)  # if that form is refused too, its reason is the one to give
+    raise Refused("uv's options before `run` are not supported", "put them after it, as in `uv run -q train.py`")
+
+
 def translate(translation: Translation) -> None:
     """Remove `TOOL run` and its options from the command. Raises Wrong."""
     tool, _, *rest = translation.run
@@ -53,9 +72,11 @@ def translate(translation: Translation) -> None:
             break
         option = word.partition("=")[0]
         if option in ("--directory", "--cwd") or (name, option) == ("poetry", "-C"):
-            raise Wrong(f"{name}'s option {option} is not supported", f"put `cd DIR &&` before {name}, or set workdir")
+            hint = f"change to that folder first, as with `cd DIR &&`, and leave out {option}"
+            raise Refused(f"{name}'s option {option} is not supported", hint)
         if name == "uv" and option in _TEMPORARY:
-            raise Wrong(f"uv deletes the environment of {option} before the ranks start", _KEEP_ENVIRONMENT)
+            hint = f"add the packages to the project with `uv add`, and leave out {option}"
+            raise Refused(f"uv deletes the environment of {option} before the ranks start", hint)
         wrapper_words.append(word)
         if rest and word in TOOLS[name].split():
             wrapper_words.append(rest.pop(0))
@@ -64,7 +85,8 @@ def translate(translation: Translation) -> None:
         raise Wrong(f"{name} run has no command", f"{shlex.join(wrapper_words)} train.py")
     # This line opens a script's inline metadata (PEP 723), for which uv builds a separate environment.
     if name == "uv" and "# /// script" in translation.read_head(rest[0]).splitlines():
-        raise Wrong(f"{quoted(rest[0])} lists its own dependencies, which is not supported", _KEEP_ENVIRONMENT)
+        hint = f"add them to the project with `uv add`, and use `uv run python {shlex.quote(rest[0])}`"
+        raise Refused(f"{quoted(rest[0])} lists its own dependencies, which is not supported", hint)
 
     earlier_setup = [str(translation.settings["setup"].value)] if "setup" in translation.settings else []
     translation.set("setup", " && ".join([*earlier_setup, shlex.join([ENTER, *wrapper_words])]), f"{name} run")

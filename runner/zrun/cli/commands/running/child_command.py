@@ -25,6 +25,7 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.strings.secret_references import reveal_words
+from zrun.launch.command_form import explain_refusal
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.supervisor.process import become_subreaper, reap_children
 from zrun.spec.job import JobSpec
@@ -65,7 +66,8 @@ def _run_child(spec: JobSpec, runs_dir: Path) -> int:
     with make_temporary_folder("zrun-command-") as path:
         folder = CommandFolder(Path(path))
         context = command_context(spec, runs_dir, env.snapshot())
-        folder.create(replace(context, host_pid=os.getpid(), slurm_step=env.get("SLURM_STEP_ID")))
+        refusal = explain_refusal(spec.run, env.snapshot())
+        folder.create(replace(context, host_pid=os.getpid(), slurm_step=env.get("SLURM_STEP_ID"), refusal=refusal))
         become_subreaper()  # a launch may outlive its caller
         with SignalQueue({signal.SIGHUP, signal.SIGCHLD, *_ENDING_SIGNALS}) as signals:
             words = reveal_words(spec.run, env.snapshot())
