@@ -63,5 +63,5 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           # Libraries drop the oldest Python first, and pip would then silently take an earlier release.
-          python-version: "3.13"
+          python-version: "3.14"
       - run: ./tests/newest

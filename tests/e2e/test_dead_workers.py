@@ -1,5 +1,7 @@
 """When a loader's worker dies, the line and the sample are the worker's, or there are none."""
 
+import re
+
 import pytest
 
 SCRIPT = """\
@@ -29,8 +31,7 @@ if __name__ == "__main__":
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     data = {"batched": Batched, "stream": Stream}.get(sys.argv[1], Clips)()
-    context = "spawn" if "spawned" in sys.argv else "fork"
-    for batch in torch.utils.data.DataLoader(data, 4, num_workers=1, multiprocessing_context=context):
+    for batch in torch.utils.data.DataLoader(data, 4, num_workers=1, multiprocessing_context=sys.argv[2]):
         model(batch).sum().backward()
         print("trained on", *batch.int().flatten().tolist())
         if 16 in batch and (attempt := int(os.environ["ZRUN_ATTEMPT"])) < 3:
@@ -45,7 +46,7 @@ def faults(job):
     return [incident for incident in job.verdict["incidents"] if not incident["suspicion"]]
 
 
-@pytest.mark.parametrize("kind", ["plain", "batched", "spawned"])
+@pytest.mark.parametrize("kind", ["plain fork", "batched fork", "plain spawn", "batched forkserver"])
 def test_a_sample_that_crashes_its_worker_is_replaced(make_job, kind):
     job = make_job(f"train.py {kind}", nproc=1)
     (job.folder / "train.py").write_text(SCRIPT)
@@ -55,11 +56,41 @@ def test_a_sample_that_crashes_its_worker_is_replaced(make_job, kind):
     assert "trained on 20 20 22 23" in [line["msg"] for line in job.log_lines(3, 0)]
 
 
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
 @pytest.mark.parametrize(("kind", "where"), [("stream", "train.py:10"), ("killed", None)])
-def test_no_sample_is_named_without_proof(make_job, kind, where):
-    job = make_job(f"train.py {kind}", nproc=1, restart="max_restarts: 1")
+def test_no_sample_is_named_without_proof(make_job, kind, where, method):
+    job = make_job(f"train.py {kind} {method}", nproc=1, restart="max_restarts: 1")
     (job.folder / "train.py").write_text(SCRIPT.replace("< 3:", "< 99:"))
     assert job.run() != 0, job.story()
     assert {(fault["where"], fault["batch"]) for fault in faults(job)} == {(where, None)}
     assert not any("sample" in fault["headline"] for fault in faults(job))
     assert job.verdict["quarantined"] == []
+
+
+DEADLOCKS = """\
+import os, sys, threading, torch
+
+class Rows:
+    def __len__(self): return 64
+    def __getitem__(self, index):
+        if index == 41 and os.environ["ZRUN_ATTEMPT"] == "1":
+            with (lock := threading.Lock()): lock.acquire()
+        return torch.ones(1)
+
+if __name__ == "__main__":
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for batch in torch.utils.data.DataLoader(Rows(), 4, num_workers=1, multiprocessing_context=sys.argv[1]):
+        model(batch).sum().backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_a_deadlocked_worker_is_named_with_its_line(make_job, method):
+    job = make_job(f"train.py {method}", nproc=1)
+    (job.folder / "train.py").write_text(DEADLOCKS)
+    job.start()
+    job.until("the deadlock", lambda: re.search(r"train\.py:7.*deadlocked", str(job.status().get("reason"))))
+    assert job.zrun("restart").returncode == 0
+    assert job.finish() == 0, job.story()

@@ -97,8 +97,9 @@ def test_mismatches_of_many_buckets_are_proved_and_healthy_pauses_are_not(make_j
 
 
 @pytest.mark.long
-def test_a_stuck_loader_shows_its_workers_line_in_the_report_the_evidence_and_the_stacks(make_job: MakeJob) -> None:
-    job = make_job(str(SCRIPTS / "stuck_worker.py"))
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_a_stuck_loader_shows_its_workers_line_in_the_report_the_evidence_and_the_stacks(make_job, method):
+    job = make_job(f"{SCRIPTS / 'stuck_worker.py'} {method}")
     job.start()
     place = line_of("stuck_worker.py", "STUCK")
     job.until(

@@ -20,19 +20,22 @@ class Files(torch.utils.data.Dataset):
     def __getitem__(self, index):
         return torch.tensor([float(Path(sys.argv[1], str(index)).read_text())])
 
-model = torch.nn.Linear(1, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-with Session(model=model, optimizer=optimizer, data=Loader(Files(), global_batch=2, num_workers=1)) as run:
-    for batch in run.steps(total=400):
-        model(batch).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        time.sleep(0 if Path("hurry").exists() else 0.2)
+if __name__ == "__main__":
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+    loader = Loader(Files(), global_batch=2, num_workers=1, multiprocessing_context=sys.argv[2])
+    with Session(model=model, optimizer=optimizer, data=loader) as run:
+        for batch in run.steps(total=400):
+            model(batch).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            time.sleep(0 if Path("hurry").exists() else 0.2)
 """
 
 
 @pytest.mark.system("root")
-def test_the_wait_for_a_file_system_obeys_a_restart_and_saves_at_a_preemption(make_job, tmp_path):
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_the_wait_for_a_file_system_obeys_a_restart_and_saves_at_a_preemption(make_job, tmp_path, method):
     def waits_after(attempt):
         status = job.status()
         return status["attempt"] == attempt and "waiting for the storage" in status["reason"]
@@ -41,7 +44,7 @@ def test_the_wait_for_a_file_system_obeys_a_restart_and_saves_at_a_preemption(ma
     with mounted_storage(tmp_path) as storage:
         for index in range(8):
             (storage.source / str(index)).write_text(str(index))
-        job = make_job(f"{tmp_path / 'train.py'} {storage.path}", nproc=1, every=1000, memory="2 steps")
+        job = make_job(f"{tmp_path / 'train.py'} {storage.path} {method}", nproc=1, every=1000, memory="2 steps")
         job.change("crash: 0s..1s", "outage: 10m..10m")
         command = job.start()
         seen = job.wait_for_step(8)["step"]

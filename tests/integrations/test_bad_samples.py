@@ -54,8 +54,9 @@ def test_a_sample_of_another_shape_is_named_only_if_it_is_the_only_one_among_sev
 
 
 @pytest.mark.long
-def test_the_sample_is_found_if_the_workers_are_spawned(tmp_path):
-    read = run_loops(tmp_path, "spawn")[0]["spawned"]
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_the_sample_is_found_if_the_workers_are_not_forked(tmp_path, method):
+    read = run_loops(tmp_path, method)[0][method]
     assert (read["source"], read["index"], read["is_training"]) == ("Rows/12", 5, True)
 
 

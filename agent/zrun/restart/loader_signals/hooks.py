@@ -7,28 +7,31 @@ Slurm sends SIGTERM to every process of a job, but the rank needs batches until 
 3. When the rank itself sends SIGTERM to a worker, `_before_kill` adds END_SIGNAL, so that the worker does end.
 
 The processes on which workers depend are protected too: a Manager's server, the fork server and torch_shm_manager.
+
+srun also sends its task's processes the signals that warn of the time limit. Only the rank must act on them.
 """
 
 import multiprocessing
 import os
 import signal
 import threading
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import WORKER_LOOP
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.restart.loader_signals import shield
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.new_processes import PickledCode
 
 _SHIELDS: Final = {
-    ("torch.utils.data._utils.worker", "_worker_loop"): shield.shield_worker,
-    ("torchdata.stateful_dataloader.worker", "_worker_loop"): shield.shield_worker,
+    ("torch.utils.data._utils.worker", WORKER_LOOP): shield.shield_worker,
+    ("torchdata.stateful_dataloader.worker", WORKER_LOOP): shield.shield_worker,
     ("multiprocessing.managers", "_run_server"): shield.shield_manager,
 }
 """The function that shields a process, by the module and name of the function that the process runs."""
@@ -42,21 +45,17 @@ try:
 except Exception:
     {unblock}
 """
+_IGNORE_WARNINGS: Final = """
+import signal
+for number in handled:
+    signal.signal(number, lambda *_: None)
+signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
+"""
 
 _starting = threading.local()
 """While this thread starts a process that gets a shield, `set_up` is the function for that."""
 _shielded: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
 """By pid, the handle that multiprocessing keeps of each process with a shield."""
-
-
-@dataclass(frozen=True)
-class _PickledCode:
-    """Runs `code` in the process that unpickles it."""
-
-    code: str
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return exec, (self.code, {})
 
 
 def install(patches: Patches, rank: RankContext) -> None:
@@ -76,7 +75,9 @@ def _start(original: Callable[..., Any], process: Any, /) -> Any:
 
     # Under spawn and forkserver, the child unpickles its Process object, and so runs the code in this attribute.
     code = _SET_UP.format(path=shield.__file__, function=set_up.__name__, unblock=_UNBLOCK)
-    vars(process)["_zrun_shield"] = _PickledCode(code)
+    warnings = _unblocked_warnings()
+    variables = {"handled": _handled_warnings(), "blocked": warnings}
+    vars(process)["_zrun_shield"] = [PickledCode(code), PickledCode(_IGNORE_WARNINGS, variables)]
     # A forked child unpickles nothing. It finds the function here, in `_after_fork`.
     _starting.set_up = set_up
     try:
@@ -85,7 +86,8 @@ def _start(original: Callable[..., Any], process: Any, /) -> Any:
         if start_method == "forkserver":
             result = original(process)  # the child inherits the block from the fork server; see `install_fork_server`
         else:
-            result = shield.call_with_sigterm_blocked(original, process)
+            with _blocking(warnings if start_method == "spawn" else []):
+                result = shield.call_with_sigterm_blocked(original, process)
     finally:
         _starting.set_up = None
         del vars(process)["_zrun_shield"]
@@ -95,6 +97,25 @@ def _start(original: Callable[..., Any], process: Any, /) -> Any:
     return result
 
 
+def _handled_warnings() -> list[int]:
+    return [number for number in WARNINGS if callable(signal.getsignal(number))] if env.get(env.TASK) else []
+
+
+def _unblocked_warnings() -> list[int]:
+    """Return the warnings that zrun blocks for a new interpreter, which they would end, and then has to unblock."""
+    # Blocking no signals only returns the present mask.
+    return list(set(WARNINGS) - signal.pthread_sigmask(signal.SIG_BLOCK, ())) if env.get(env.TASK) else []
+
+
+@contextmanager
+def _blocking(numbers: list[int]) -> Iterator[None]:
+    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+
+
 def _after_fork() -> None:
     set_up = getattr(_starting, "set_up", None)
     if set_up is None:
@@ -102,11 +123,8 @@ def _after_fork() -> None:
     _starting.set_up = None  # the process never returns from `start`, and may fork again
     try:
         set_up()
-        # srun also sends its task's processes the signals that warn of the time limit. Only the rank must act on them.
-        if env.get(env.TASK):
-            for number in WARNINGS:
-                if callable(signal.getsignal(number)):  # the rank's handler would save and requeue from here too
-                    signal.signal(number, lambda *_: None)
+        for number in _handled_warnings():  # the rank's handler would save and requeue from here too
+            signal.signal(number, lambda *_: None)
     except Exception:
         # Without a shield, the process must at least not keep SIGTERM blocked.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
@@ -125,15 +143,16 @@ def _before_kill(_event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def install_fork_server(patches: Patches, _rank: RankContext) -> None:
-    """Start multiprocessing's fork server with SIGTERM blocked for good.
+    """Start multiprocessing's fork server with SIGTERM, and in a task of srun the warnings, blocked for good.
 
     Under the start method forkserver, it is the parent of a loader's workers, and they exit when their parent has gone.
     """
 
     def ensure_running(original: Callable[..., Any], /, *args: Any) -> Any:
         # `original` would start the resource tracker, which unblocks SIGTERM. So start that before blocking.
-        patches.module.resource_tracker.ensure_running()
-        return shield.call_with_sigterm_blocked(original, *args)
+        with _blocking(_unblocked_warnings()):
+            patches.module.resource_tracker.ensure_running()
+            return shield.call_with_sigterm_blocked(original, *args)
 
     patches.around("ForkServer.ensure_running", ensure_running, optional=True)
     patches.around("spawn.get_preparation_data", _preparation_data)
@@ -142,14 +161,16 @@ def install_fork_server(patches: Patches, _rank: RankContext) -> None:
 def _preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Wrap the function whose result each new child unpickles first.
 
-    Every child of the fork server inherits its block. One that gets no shield must unblock SIGTERM again, unless the
-    script has blocked it itself.
+    Every child of the fork server inherits its block. One that gets no shield must unblock those signals again,
+    unless the script has blocked them itself.
     """
     data = original(*args, **kwargs)
-    # Blocking no signals only returns the present mask.
-    is_blocked_by_script = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    if getattr(_starting, "set_up", None) is None and not is_blocked_by_script:
-        data["zrun_unblock"] = _PickledCode(_UNBLOCK)
+    if getattr(_starting, "set_up", None) is not None:
+        return data
+    if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ()):
+        data["zrun_unblock"] = PickledCode(_UNBLOCK)
+    if warnings := _unblocked_warnings():
+        data["zrun_warnings"] = PickledCode(_IGNORE_WARNINGS, {"handled": [], "blocked": warnings})
     return data
 
 

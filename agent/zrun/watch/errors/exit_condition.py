@@ -21,12 +21,12 @@ def describe(error: BaseException | None) -> str:
     conditions = []
     for frame, line in traceback.walk_tb(error.__traceback__):
         file = frame.f_code.co_filename
-        if user_line([(file, line)]) and (tree := _parse(file)) is not None:
+        if user_line([(file, line)]) and (tree := parse(file)) is not None:
             conditions += [f"{text} ({user_line([(file, start)])})" for start, text in _conditions_around(tree, line)]
     return ", inside ".join(reversed(conditions[-_MAX_CONDITIONS:]))
 
 
-def _parse(file: str) -> ast.AST | None:
+def parse(file: str) -> ast.AST | None:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python has shown the file's SyntaxWarnings already

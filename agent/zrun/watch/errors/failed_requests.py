@@ -13,7 +13,6 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches
-from zrun.watch.rank.context import RankContext
 
 _RECENT_S: Final = 30.0
 _FSSPEC_THREAD: Final = "fsspecIO"
@@ -56,6 +55,6 @@ def _note_failure(server: tuple[str, int]) -> None:
     _failed_at[server] = time.monotonic()
 
 
-def install(patches: Patches, _rank: RankContext) -> None:
+def install(patches: Patches, _rank: object = None) -> None:
     patches.observe("ClientResponse.release", _note_response)
     patches.observe("ClientConnectorError.__init__", _note_unreachable)

@@ -20,7 +20,7 @@ from zrun.watch.errors import failed_requests
 from zrun.watch.errors.exception_facts import STORAGE_ERRNOS, ExceptionFacts, read_facts
 
 FOUND_IN_WORKER: Final = "_zrun_outage"
-"""The attribute in which a forked loader worker passes on its finding. It sees more than the traceback shows."""
+"""The attribute in which a loader's worker passes on its finding. It sees more than the traceback shows."""
 
 _NETWORK_ERRNOS: Final = frozenset(
     {

@@ -35,6 +35,7 @@ from zrun.watch.device.memory_history import GpuMemoryHistory
 from zrun.watch.errors import exit_condition, own_exit, remote, samples
 from zrun.watch.errors.description import describe_chain, describe_dead_worker, type_name
 from zrun.watch.errors.interruptions import UninterruptedCall, retry_if_interrupted
+from zrun.watch.errors.script_imports import ScriptImports
 from zrun.watch.errors.step_of_error import describe_step
 from zrun.watch.rank.context import RankContext, current_rank
 from zrun.watch.rank.loader_passes import LoaderPasses
@@ -251,6 +252,8 @@ def _gather_evidence(rank: RankContext, error: BaseException | None) -> Measurem
             evidence["loader_passes"] = passes
         if condition := exit_condition.describe(error):
             evidence["exit_condition"] = condition
+        if failed_import := rank.part(ScriptImports).find_death(error):
+            evidence["failed_import"] = failed_import
     return evidence
 
 

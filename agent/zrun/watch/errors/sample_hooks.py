@@ -1,4 +1,4 @@
-"""Notes which sample of a map-style dataset was being read when an exception came, in the rank or in a forked worker.
+"""Notes which sample of a map-style dataset was being read when an exception came, in the rank or in a worker.
 
 The note is an attribute of the exception, which the error report reads later. torch does not send a worker's exception
 to the rank, but an ExceptionWrapper from which it builds a new one. So the attributes are copied along that way.
@@ -15,7 +15,6 @@ from zrun.watch.errors import outages
 from zrun.watch.errors.samples import (
     BATCH_ATTRIBUTE,
     SAMPLE_ATTRIBUTE,
-    UNHOOKED_ATTRIBUTE,
     as_numbers,
     batch_of,
     clear_attributes,
@@ -100,6 +99,4 @@ def _reraise(original: Callable[..., None], wrapper: Any) -> None:
         vars(error)[SAMPLE_ATTRIBUTE] = vars(wrapper).get(SAMPLE_ATTRIBUTE)
         vars(error)[BATCH_ATTRIBUTE] = vars(wrapper).get(BATCH_ATTRIBUTE)
         vars(error)[outages.FOUND_IN_WORKER] = vars(wrapper).get(outages.FOUND_IN_WORKER)
-        # `_wrap` always sets this attribute, so a worker whose wrapper lacks it does not have zrun's hooks.
-        vars(error)[UNHOOKED_ATTRIBUTE] = SAMPLE_ATTRIBUTE not in vars(wrapper)
         raise

@@ -19,7 +19,6 @@ SAMPLE_ATTRIBUTE: Final = "_zrun_sample"
 BATCH_ATTRIBUTE: Final = "_zrun_batch"
 _TASKS_ATTRIBUTE: Final = "_zrun_postponed"
 _READ_ATTRIBUTE: Final = "_zrun_failed_read"
-UNHOOKED_ATTRIBUTE: Final = "_zrun_from_unhooked_worker"
 
 _MAX_SAMPLE_CHARACTERS: Final = 100
 _tasks_lock: Final = threading.RLock()
@@ -61,11 +60,6 @@ def batch_of(error: BaseException) -> list[int] | None:
 def is_from_dataset(error: BaseException) -> bool:
     """Return whether loading or collating has raised it, and not the loader itself."""
     return sample_of(error) is not None or batch_of(error) is not None
-
-
-def is_from_unhooked_worker(error: BaseException) -> bool:
-    """Return whether a spawned worker raised it. Unlike a forked one, that has no hooks to name the sample."""
-    return bool(vars(error).get(UNHOOKED_ATTRIBUTE))
 
 
 def attach_read(error: BaseException, read: FailedRead) -> None:

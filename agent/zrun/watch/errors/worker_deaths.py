@@ -5,19 +5,27 @@ connection. Neither shows where the worker was. So the loader's hooks attach the
 `mark`, and the rank's failure report later uses `describe_death` and `findings_of`.
 """
 
+import faulthandler
 import queue
 import signal
 import sys
 import time
 import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
+from zrun.core.hooks.dynamo import Observation
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import WORKER_LOOP
+from zrun.core.host.private_files import open_append
 from zrun.watch.errors import remote
 
 _TORCHS_MESSAGE: Final = "DataLoader worker (pid"
 _FINDINGS: Final = "_zrun_dead_worker"
 """The attribute of an exception in which `mark` stores the WorkerFindings."""
-_WORKER_ENTRIES: Final = (" in _worker_loop", " in _read_again")
+_WORKER_ENTRIES: Final = (f" in {WORKER_LOOP}", " in _read_again")
 """The outermost function of torch's worker, and that of the process in which zrun repeats a dead worker's reads."""
 _EXIT_CODE_WAIT_S: Final = 1.0
 """The longest wait between a broken connection and the kernel reporting that the peer process is dead."""
@@ -33,6 +41,26 @@ class WorkerFindings(NamedTuple):
     def frame_locations(self) -> list[tuple[str, int]]:
         """The file and the line number of each frame."""
         return remote.frames_in("\n".join(self.frames))
+
+
+def hook_crashes(patches: Patches, locate_file: Callable[[], Path | None]) -> None:
+    """Have a worker append its stack to a file at a fatal signal, before torch's own handler runs."""
+
+    def set_up_worker() -> Observation:
+        if (file := locate_file()) is not None:
+            faulthandler.disable()
+            # torch installs its handlers at this point.
+            yield
+            write_stack_at_crash(file)
+
+    signals = patches.module._utils.signal_handling  # noqa: SLF001 - torch has no public name for it
+    patches.observe("_utils.signal_handling._set_worker_signal_handlers", set_up_worker, on=signals)
+
+
+def write_stack_at_crash(file: Path | None) -> None:
+    if file is not None:
+        with suppress(OSError):
+            faulthandler.enable(open_append(file), all_threads=False)
 
 
 def mark(error: BaseException, stack: str, *, keeps_batch: bool) -> None:

@@ -1,4 +1,4 @@
-"""Records the named resources that a rank or its forked children create, so that the shim can clean up after a kill.
+"""Records the named resources that a rank and its workers create, so that the shim can clean up after a kill.
 
 These are shared memory segments and multiprocessing's socket directories, which DataLoader workers use to pass tensors.
 The module does not import torch.
@@ -17,12 +17,11 @@ from zrun.core import env
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.shm_registry import SegmentRecord, register_segment
-from zrun.watch.rank.context import RankContext
 
 PLACE: Final = Path("/dev/shm")  # noqa: S108 - the kernel's own place for shared memory
 
 
-def install(patches: Patches, _rank: RankContext) -> None:
+def install(patches: Patches, _rank: object = None) -> None:
     patches.observe("shm_open", _shm_open)
     patches.on_audit_events(_before_bind)
 

@@ -1,13 +1,12 @@
 """Finds the line and the sample at which a loader's worker has died.
 
 torch raises for a dead worker wherever the rank happens to be, so the rank's own line and batch say nothing. The line
-comes from the stack that a forked worker writes at a fatal signal. For the sample, a new process reads what the worker
+comes from the stack that the worker writes at a fatal signal. For the sample, a new process reads what the worker
 had been asked for.
 """
 
 # ruff: noqa: SLF001 - the iterators of torch's loader have no public attributes
 
-import faulthandler
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,10 +17,11 @@ from torch.utils.data import _utils
 
 from zrun.core.batches.bad_samples import FailedRead
 from zrun.core.hooks.dynamo import Observation
-from zrun.core.host.private_files import open_append, read_plain
+from zrun.core.host.private_files import read_plain
 from zrun.watch.errors import samples, worker_deaths
+from zrun.watch.errors.worker_starts import crash_stacks_file
 from zrun.watch.pytorch.crash_search import LoaderWorker, find_crashing_sample
-from zrun.watch.rank.context import RankContext, spool_file, spool_folder
+from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.read_listener import PassRecord
 
 _STACK_HEADING: Final = "Fatal Python error"
@@ -42,11 +42,6 @@ class DeadWorkers:
         """Given an iterator and its pass, returns a DescribeRead. It is set only if the job replaces bad samples."""
         self._rank = rank
         self._passes: weakref.WeakKeyDictionary[Any, PassRecord] = weakref.WeakKeyDictionary()
-        self._locate_stacks_file()
-        rank.join_listeners.append(self._locate_stacks_file)
-
-    def _locate_stacks_file(self) -> None:
-        self._stacks_file = spool_file(self._rank, "loader-crashes") if spool_folder() else None
 
     def follow(self, iterator: Any, record: PassRecord) -> None:
         """Remember the iterator at the first request of a pass, if it has workers. `record` will have their indices."""
@@ -55,19 +50,6 @@ class DeadWorkers:
             record.listener_data[DeadWorkers] = True
             if iterator._num_workers:
                 self._passes[iterator] = record
-
-    def set_up_worker(self) -> Observation:
-        """Surround torch's installation of a worker's signal handlers, so that faulthandler runs before them."""
-        if self._stacks_file is not None:
-            faulthandler.disable()
-            # torch installs its handlers at this point.
-            yield
-            self._write_stack_at_crash()
-
-    def _write_stack_at_crash(self) -> None:
-        if self._stacks_file is not None:
-            with suppress(OSError):
-                faulthandler.enable(open_append(self._stacks_file), all_threads=False)
 
     def check_at_signal(self) -> Observation:
         """Observe the check that torch makes at each SIGCHLD."""
@@ -129,7 +111,8 @@ class DeadWorkers:
             return
         if samples.sample_of(error) is not None:  # the bad sample is already known
             return
-        index = find_crashing_sample(worker, indices, prepare=self._write_stack_at_crash)
+        prepare = partial(worker_deaths.write_stack_at_crash, crash_stacks_file(self._rank))
+        index = find_crashing_sample(worker, indices, prepare)
         if index is None:  # the crash did not recur, so the report names no sample
             return
 
@@ -142,8 +125,9 @@ class DeadWorkers:
 
     def _stack_of(self, worker: LoaderWorker) -> str:
         """Return the newest stack, unless the worker has exited without a signal and so wrote none."""
-        if self._stacks_file is None or worker.process.exitcode > 0:
+        stacks_file = crash_stacks_file(self._rank)
+        if stacks_file is None or worker.process.exitcode > 0:
             return ""
         with suppress(OSError):
-            return read_plain(self._stacks_file).rpartition(_STACK_HEADING)[2]
+            return read_plain(stacks_file).rpartition(_STACK_HEADING)[2]
         return ""

@@ -13,6 +13,7 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches
 from zrun.watch.rank import stack_dumps
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.new_processes import PickledCode, is_loader_worker
 
 _SET_UP_CODE: Final = f"""
 try:
@@ -26,22 +27,16 @@ _starting = threading.local()
 """Its attribute `loader` is true while this thread starts a loader's worker."""
 
 
-class _SetsUpOnUnpickling:
-    def __reduce__(self) -> tuple[Any, ...]:
-        return exec, (_SET_UP_CODE, {})
-
-
 def install(patches: Patches, _rank: RankContext) -> None:
     patches.around("BaseProcess.start", _start, optional=True)
     os.register_at_fork(after_in_child=_after_fork)
 
 
 def _start(original: Callable[..., Any], process: Any, /) -> Any:
-    target = getattr(process, "_target", None)
-    if getattr(target, "__name__", "") != stack_dumps.WORKER_LOOP:
+    if not is_loader_worker(process):
         return original(process)
     _starting.loader = True
-    vars(process)["_zrun_stacks"] = _SetsUpOnUnpickling()
+    vars(process)["_zrun_stacks"] = PickledCode(_SET_UP_CODE)
     try:
         return original(process)
     finally:

@@ -33,8 +33,6 @@ DUMP_SIGNAL: Final = signal.SIGRTMIN + 4
 STUCK_SIGNAL: Final = signal.SIGRTMIN + 5
 WORKER_SIGNAL: Final = signal.SIGURG
 """Asks a loader's worker for its stack. It is ignored by default, so it can end no process."""
-WORKER_LOOP: Final = "_worker_loop"
-"""The function that a worker of torch's or torchdata's loader runs."""
 IN_WORKER: Final = "__zrun_loader__"
 _WORKER_NAME: Final = "zrun-stacks"
 """By this name the agent finds a worker's answering thread and its dump in /proc."""

@@ -2,6 +2,8 @@
 
 from typing import TypedDict
 
+from zrun.core.diagnosis.script_import import ScriptImport
+
 
 class GpuSteps(TypedDict):
     """The bytes that torch had allocated on a rank's GPU in the steps that this process completed."""
@@ -50,4 +52,6 @@ class Measurements(TypedDict, total=False):
     """The allocator's option of that name is set."""
     exit_condition: str
     """The `if` around the script's call of `sys.exit`, with its line."""
+    failed_import: ScriptImport
+    """The import of the script in which a loader's worker or the fork server has died."""
     loader_passes: list[LoaderPass]

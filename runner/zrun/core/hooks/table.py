@@ -16,6 +16,10 @@ GPU: Final = "gpu"
 """In `disable_hooks`: every feature that calls into the device's driver."""
 BEFORE_STEP: Final = "register_optimizer_step_pre_hook"
 AFTER_STEP: Final = "register_optimizer_step_post_hook"
+WORKER_LOOP: Final = "_worker_loop"
+"""The function that a worker of torch's or torchdata's loader runs."""
+LOADER_WAIT: Final = "_try_get_data"
+"""The method in which a loader waits for its workers."""
 
 SUPPORTED: Final = {
     "torch": ("2.6", "2.16"),
@@ -43,6 +47,7 @@ class Kind(str, Enum):
     KERNEL = "dispatcher kernel"
     AUDIT = "audit event"
     CALL = "called by zrun"
+    NAME = "recognized by its name"
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,6 +269,20 @@ _PYTHON: Final = (
         hooks=(Hook("BaseProcess.start", "Gives a DataLoader's worker a thread that dumps its stack on request"),),
     ),
     Feature(
+        "loader-errors",
+        modules=("multiprocessing.process",),
+        installer="watch.errors.worker_starts:install",
+        without="a loader's worker that is not forked names no bad sample, and may hide an outage",
+        hooks=(Hook("BaseProcess.start", "Has a DataLoader's worker install the hooks that it does not inherit"),),
+    ),
+    Feature(
+        "loader-imports",
+        modules=("multiprocessing.process",),
+        installer="watch.errors.script_imports:install",
+        without="a loader's worker that stalls or dies while it imports the script is not reported as such",
+        hooks=(Hook("BaseProcess.start", "Has a DataLoader's worker report that it has imported the script"),),
+    ),
+    Feature(
         "loader-signals",
         modules=("multiprocessing.process",),
         installer="restart.loader_signals.hooks:install",
@@ -379,7 +398,13 @@ _TORCH: Final = (
         modules=_LOADER,
         installer="watch.pytorch.progress:install_data_loader",
         without="a batch is no progress, and a hang in a loader is not named as such",
-        hooks=(Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),),
+        hooks=(
+            Hook("_BaseDataLoaderIter.__next__", "Reports the wait for a batch"),
+            Hook(
+                f"_MultiProcessingDataLoaderIter.{LOADER_WAIT}", "Shows that wait in a stack", Kind.NAME, required=False
+            ),
+            Hook(f"_utils.worker.{WORKER_LOOP}", "Tells a worker from other processes", Kind.NAME, required=False),
+        ),
     ),
     Feature(
         "shm-manager-signals",

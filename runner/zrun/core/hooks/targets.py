@@ -93,6 +93,10 @@ def exists(module: ModuleType, feature: Feature, hook: Hook) -> bool:
         is_declared = name in getattr(owner, "__annotations__", ())
         return value is not ABSENT or is_declared or (code is not None and name in (*code.co_names, *code.co_consts))
 
+    # An alias that a rename has left behind would not show under its old name in a stack.
+    if hook.kind is Kind.NAME:
+        return getattr(value, "__name__", None) == name
+
     # A hook that reads arguments is unusable if this version of the library has changed those parameters.
     if (expected := PARAMETERS.get(feature.name_of(hook))) and not has_parameters(value, expected):
         return False

@@ -11,6 +11,7 @@ from typing import Final
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import parse_figures
+from zrun.core.diagnosis.script_import import describe_import
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.strings.formatting import format_ranks, format_size
 from zrun.decisions.events import Suspected
@@ -71,6 +72,8 @@ def explain_crash(cause: Failure) -> list[str]:
             reasons.append("the ranks used different tensor sizes in a collective; the wrong size may be on a peer")
         return reasons
 
+    if failed_import := cause.measurements.get("failed_import"):
+        return [describe_import(failed_import, "died while importing")]
     text = text_of(cause)
     if lost_loader_worker(cause):
         return ["one of its DataLoader workers exited without an error message and was probably killed"]
