@@ -10,7 +10,7 @@ import pytest
 from zrun.client.lookup import is_supervised
 from zrun.core.host import probe_files
 from zrun.core.host.atomic_files import create_exclusive
-from zrun.core.storage import read_lock
+from zrun.core.storage import moves, read_lock
 from zrun.formats.script_saves import kept_files
 from zrun.launch import runs
 from zrun.launch.start import adoption
@@ -122,3 +122,9 @@ def test_a_probe_leaves_nothing_where_a_close_stores_the_file(tmp_path, monkeypa
         with probe(tmp_path):
             assert paths
     assert not [*tmp_path.iterdir(), *stored_late]
+
+
+def test_a_renamed_probe_is_deleted_although_its_inode_has_changed(tmp_path, monkeypatch):
+    monkeypatch.setattr(os.path, "samestat", lambda *_: False)
+    assert moves.can_rename_folders(tmp_path)
+    assert not list(tmp_path.iterdir())

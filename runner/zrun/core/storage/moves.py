@@ -43,8 +43,19 @@ def can_rename_folders(parent: Path) -> bool:
         (probe / "file").write_bytes(b"\n")  # gcsfuse does rename an empty folder
         return try_rename(probe, renamed)
     finally:
-        shutil.rmtree(probe, ignore_errors=True)
-        shutil.rmtree(renamed, ignore_errors=True)
+        with suppress(OSError):  # rclone 1.60 cancels a pending upload only if the file is deleted under its first name
+            renamed.rename(probe)
+        discard(probe)
+        discard(renamed)
+
+
+def discard(folder: Path) -> None:
+    """Delete as much of a folder as possible, even if it has just been renamed."""
+    shutil.rmtree(folder, ignore_errors=True)
+    # rclone changes the inode number of a renamed folder, which `rmtree` takes for a link that has replaced it.
+    with suppress(OSError):
+        if _is_folder(folder):
+            remove_files(folder)
 
 
 def move(source: Path, target: Path) -> None:

@@ -10,7 +10,6 @@ A folder with *added files* is never deleted. Those are files that the user or a
 
 import errno
 import secrets
-import shutil
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
@@ -144,7 +143,7 @@ def remove(directory: StoragePath, entry: StoragePath) -> bool:
         if trash_path is None:
             # Without its manifest, the folder stops being a checkpoint before its other files go.
             (entry / MANIFEST).unlink(missing_ok=True)
-    shutil.rmtree(trash_path or entry, ignore_errors=True)
+    moves.discard(trash_path or entry)
     return True
 
 
@@ -215,7 +214,7 @@ def _delete_trashed(trash: Path) -> bool:
     """Delete an entry of the trash unless it has a reader or added files. Return whether it was deleted."""
     if read_lock.being_read(trash) or find_added(trash):
         return False
-    shutil.rmtree(trash, ignore_errors=True)
+    moves.discard(trash)
     return True
 
 
