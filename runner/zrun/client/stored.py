@@ -85,6 +85,7 @@ class SupervisorState(StoredProcess):
     failed: str
     failed_program: str
     crash_loop: str
+    lease_warning: str
 
 
 class CoordinatorAddress(TypedDict):

@@ -57,9 +57,9 @@ def submit(
         raise UsageError("args must be a list of strings", 'for example ["--lr", "1e-4"]')
 
     project = Path.cwd() if isinstance(file, Mapping) else Path(file).absolute().parent
-    runs = Path(run_dir).absolute() if run_dir else default_runs_folder(project)
-    path = _write_job_file(file, runs) if isinstance(file, Mapping) else Path(file).absolute()
     coordinator = coordinator or environment.get(environment.COORDINATOR)
+    runs = Path(run_dir).absolute() if run_dir else default_runs_folder(project, has_token=not coordinator)
+    path = _write_job_file(file, runs) if isinstance(file, Mapping) else Path(file).absolute()
 
     options = [f"--run-dir={runs}", *(f"--env={name}={value}" for name, value in (env or {}).items())]
     for field, value in (overrides or {}).items():

@@ -4,6 +4,7 @@ The next command compares itself with this record, by the rule in identity/, to 
 lies in an external `checkpoint.dir`, so that the run is found even if its own directory is gone.
 """
 
+import shutil
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +13,7 @@ from typing import Final
 import msgspec
 
 from zrun.client.stored import read_spec
-from zrun.core import env
+from zrun.core import env, split_runs
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.directory import CONTROL
@@ -80,3 +81,15 @@ def withdraw(folder: RunFolder) -> None:
     if (record := read(directory)) is not None and record.folder.job == folder.job:
         with suppress(OSError):
             (directory / FILE).unlink()
+            _remove_if_unused(folder, directory)
+
+
+def _remove_if_unused(folder: RunFolder, control: Path) -> None:
+    """Delete a split run's folder in the project if it has only locks and the like. Raises OSError."""
+    if (project_folder := split_runs.find_project_folder(folder.root)) is None:
+        return
+    control = control.resolve()
+    # Every entry is a folder on the way to the control folder, or a file directly in that.
+    entries = (path.resolve() for path in project_folder.rglob("*"))
+    if all(control.is_relative_to(path) or (path.parent == control and path.is_file()) for path in entries):
+        shutil.rmtree(project_folder)

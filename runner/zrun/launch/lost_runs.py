@@ -1,15 +1,18 @@
-"""Warns of run directories that may end with their container, and of a requeued job whose run is missing."""
+"""Warns of run directories that may end with their container, and finds what is left of those that have."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
-from zrun.core import env
+from zrun.core import env, split_runs
 from zrun.core.host.file_system import ends_with_container
 from zrun.core.host.procfs import list_or_empty
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint.directory import scan
 from zrun.launch import runs
 from zrun.launch.supervisor import slurm_job
+from zrun.spec.job import JobSpec
 
 
 def find_warnings(runs_dir: Path, *, is_chosen: bool) -> Iterator[str]:
@@ -17,9 +20,11 @@ def find_warnings(runs_dir: Path, *, is_chosen: bool) -> Iterator[str]:
     # Whoever works in the temporary directory does not expect its files to last.
     is_temporary = any(map(runs_dir.is_relative_to, ("/tmp", env.get("TMPDIR") or "/tmp")))  # noqa: S108 - only compared
     is_first_task = env.get("SLURM_PROCID", "0") == "0"
-    if is_first_task and not (is_chosen or is_temporary) and ends_with_container(runs_dir):
+    is_split = split_runs.find_project_runs(runs_dir) is not None
+    if is_first_task and not is_chosen and (is_split or not is_temporary) and ends_with_container(runs_dir):
+        lost = "the run's logs and records" if is_split else "the run and what zrun saves in it"
         yield (
-            f"{runs_dir} is on no lasting volume, so the run and what zrun saves in it end with the container; "
+            f"{runs_dir} is on no lasting volume, so {lost} end with the container; "
             "keep them on a volume with --run-dir DIR"
         )
 
@@ -30,6 +35,33 @@ def find_warnings(runs_dir: Path, *, is_chosen: bool) -> Iterator[str]:
             f"Slurm has requeued job {job.id}, but {runs_dir} has no run of it; if it has trained before, "
             "give it a --run-dir that outlasts the node and the container"
         )
+
+
+def list_split_checkpoints(runs_dir: Path, spec: JobSpec) -> dict[str, Path]:
+    """Return the `checkpoint.dir` of each split run of the job's name, by its id, even if its records are gone."""
+    project_runs = split_runs.find_project_runs(runs_dir)
+    entries = list_or_empty(project_runs) if project_runs is not None else []
+    jobs = [entry.name for entry in entries if entry.name.rpartition("-")[0] == spec.name]
+    places = {job: split_runs.find_checkpoints(runs_dir / job, spec.checkpoint.dir) for job in sorted(jobs)}
+    return {job: place for job, place in places.items() if place is not None}
+
+
+def describe_left_checkpoints(folder: RunFolder, spec: JobSpec) -> str:
+    """Tell a new run of the newest checkpoints that a split run has left, whose records are gone. Or return ""."""
+    if spec.checkpoint.resume != "auto":
+        return ""
+    saves = []
+    for job, directory in list_split_checkpoints(folder.root.parent, spec).items():
+        with suppress(OSError):
+            if not (folder.root.parent / job).exists():
+                manifests = (checkpoint.manifest for checkpoint in scan(directory, tensors=False))
+                saves += [(manifest.saved_at, job, directory) for manifest in manifests if manifest]
+    if not saves:
+        return ""
+    _, job, directory = max(saves)
+    return (
+        f"{job} has left checkpoints, but no records here; to start from them, add --set checkpoint.resume={directory}"
+    )
 
 
 def _has_run(runs_dir: Path, slurm_id: str) -> bool:

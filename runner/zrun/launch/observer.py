@@ -9,9 +9,11 @@ another job. The queries tell whether the command's job has trained, or has left
 from pathlib import Path
 
 from zrun.client.stored import read_launches, read_spec, read_state, read_verdict
+from zrun.core import split_runs
 from zrun.core.ipc.command_folder import OUTCOME_FILE
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.formats.checkpoint.directory import CONTROL
 
 
 class RunObserver:
@@ -61,8 +63,10 @@ def is_needless_stage(folder: RunFolder) -> bool:
 
 def _has_work(folder: RunFolder) -> bool:
     # `preserved` holds files of the script that zrun has kept from being lost.
-    has_files = any(any(place.glob("*")) for place in (folder.checkpoints, folder.root / "preserved"))
-    return has_stepped(folder) or has_files
+    entries = {entry for place in (folder.checkpoints, folder.root / "preserved") for entry in place.glob("*")}
+    if split_runs.find_project_folder(folder.root) is not None:
+        entries.discard(folder.checkpoints / CONTROL)  # the launch itself has left its record there
+    return has_stepped(folder) or bool(entries)
 
 
 def has_unfinished_launch(runs_dir: Path, name: str) -> bool:

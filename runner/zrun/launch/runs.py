@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zrun.client.registry import state_folder
 from zrun.client.stored import read_spec
-from zrun.core import env, sources
+from zrun.core import env, sources, split_runs
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.file_system import is_network
@@ -84,6 +84,7 @@ def write_job(folder: RunFolder, spec: dict[str, Any], yaml: str, slurm: SlurmJo
             folder.slurm_job.unlink(missing_ok=True)
         else:
             atomic_files.write_bytes(folder.slurm_job, f"{slurm.to_text()}\n".encode())
+        split_runs.link_checkpoints(folder.root, spec.get("checkpoint", {}).get("dir", ""))
         atomic_files.write_json(folder.spec_json, spec)
     except OSError as error:
         raise _unwritable(folder.root, error) from error

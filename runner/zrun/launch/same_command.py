@@ -23,7 +23,7 @@ import msgspec
 
 from zrun.client.lookup import is_supervised
 from zrun.client.stored import read_spec, read_verdict
-from zrun.core import env
+from zrun.core import env, split_runs
 from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.moves import possible_moves
@@ -33,7 +33,7 @@ from zrun.core.states import JobState
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.core.task_files import task_number_file
-from zrun.launch import command_record, holders, runs, runs_on_volume, slurm_runs
+from zrun.launch import command_record, holders, lost_runs, runs, runs_on_volume, slurm_runs
 from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, runs_of_task
 from zrun.launch.choice.records import MOST_NAMED, LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
@@ -150,12 +150,17 @@ class Command:
         record.write(folder.root)
 
         # A copy beside the checkpoints outlives the run directory.
-        if (directory := self._checkpoint_dir()) is not None:
+        if (directory := self._checkpoint_dir(folder.job)) is not None:
             adoption.leave_record(directory, record)
+        # Split runs each have their own copy. Only the command's last run may be adopted later.
+        for job, other_directory in lost_runs.list_split_checkpoints(self.runs_dir, self.spec).items():
+            is_earlier = job != folder.job and RunFolder(self.runs_dir / job) not in twins
+            if is_earlier and (other := adoption.read_record(other_directory)) and self._is_own_record(other):
+                adoption.remove_record(other_directory)
 
     def resume_advice(self, job: str) -> str:
         """Return how to continue a run that has checkpoints in `checkpoint.dir`, or "" if that is impossible."""
-        possible = (self.runs_dir / job).is_dir() or self._checkpoint_dir() is not None
+        possible = (self.runs_dir / job).is_dir() or self._checkpoint_dir(job) is not None
         return f"resume that run with --resume={job}" if possible else ""
 
     # Comparing the command with earlier runs
@@ -211,8 +216,12 @@ class Command:
         """Return the live runs of this very command."""
         return [run.folder for run in self.exactly_matching_runs() if has_processes(run.folder, self.slurm, self.port)]
 
-    def _checkpoint_dir(self) -> Path | None:
-        """Return `checkpoint.dir` if it is a directory outside the run's."""
+    def _checkpoint_dir(self, job: str) -> Path | None:
+        """Return the `checkpoint.dir` of the run `job`, if it is a directory outside the run's."""
+        in_project = split_runs.find_checkpoints(self.runs_dir / job, self.spec.checkpoint.dir)
+        return in_project or self._absolute_checkpoint_dir()
+
+    def _absolute_checkpoint_dir(self) -> Path | None:
         directory = parse_location(self.spec.checkpoint.dir)
         return directory if isinstance(directory, Path) and directory.is_absolute() else None
 
@@ -270,16 +279,20 @@ class Command:
 
         `job` is the id from `--resume=JOB`, if any. Returns the run with a new directory, or None if there is none.
         """
-        if (directory := self._checkpoint_dir()) is None or self.spec.checkpoint.resume == "never":
+        if self.spec.checkpoint.resume == "never":
             return None
-
-        record = adoption.read_record(directory)
-        # Without `--resume=JOB`, the record beside the checkpoints names the run.
-        if not job:
-            if record is None or not self._is_own_lost_run(record):
-                return None
-            job = record.folder.job
+        job = job or self._find_own_lost_run()
+        if not job or (directory := self._checkpoint_dir(job)) is None:
+            return None
         return adoption.adopt(directory, job=job, name=self.spec.name, runs_dir=self.runs_dir, say=self.say)
+
+    def _find_own_lost_run(self) -> str:
+        """Return the id that a record beside the checkpoints names, or ""."""
+        in_project = lost_runs.list_split_checkpoints(self.runs_dir, self.spec).values()
+        for directory in filter(None, (self._absolute_checkpoint_dir(), *in_project)):
+            if (record := adoption.read_record(directory)) is not None and self._is_own_lost_run(record):
+                return record.folder.job
+        return ""
 
     def _is_own_lost_run(self, record: CommandRecord) -> bool:
         """Whether the recorded run has lost its directory, and its command counts as this one."""
@@ -291,7 +304,9 @@ class Command:
         # The record does not name its Slurm job, so only a requeue shows that this job may have made it.
         if self._has_hidden_arguments() and self.slurm is not None and not self.slurm.requeue_count:
             return False
+        return self._is_own_record(record)
 
+    def _is_own_record(self, record: CommandRecord) -> bool:
         changed = self.compare(record)
         return self._may_adopt(None if changed is None else Match(changed.variables, len(changed.words)))
 

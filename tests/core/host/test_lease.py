@@ -2,6 +2,7 @@
 
 import errno
 import os
+import queue
 import threading
 
 import pytest
@@ -87,3 +88,43 @@ def test_an_incomplete_file_has_an_unknown_holder(name, text):
     (name.parent / "lease.3").write_bytes(text)
     (name.parent / "lease.notes").touch()
     assert read_holder(name) == Holder(3)
+
+
+def refuse_writes_in_place(monkeypatch, number):
+    """Return the list of the flags with which files are then opened."""
+    real_open = os.open
+    seen_flags = []
+
+    def open_file(path, flags, *mode):
+        seen_flags.append(flags)
+        if flags & os.O_WRONLY and not flags & (os.O_TRUNC | os.O_CREAT):
+            raise OSError(number, os.strerror(number))
+        return real_open(path, flags, *mode)
+
+    monkeypatch.setattr(os, "open", open_file)
+    return seen_flags
+
+
+def test_a_bucket_gets_whole_files(name, monkeypatch):
+    take(name)
+    held = take(name)
+    refuse_writes_in_place(monkeypatch, errno.EPERM)
+    messages = []
+    held.keep(pytest.fail, messages.append)
+    wait_for_renewals(name, 10)
+    held.release()
+    assert (read_holder(name).has_released, messages) == (True, [])
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EIO])
+def test_failing_renewals_are_reported_and_truncate_nothing(name, monkeypatch, number):
+    held = take(name)
+    messages = queue.SimpleQueue()
+    with monkeypatch.context() as patch:
+        seen_flags = refuse_writes_in_place(patch, number)
+        held.keep(pytest.fail, messages.put)
+        assert os.strerror(number) in messages.get(timeout=60)
+    wait_for_renewals(name, 20)
+    held.release()
+    assert messages.empty()
+    assert not any(flags & os.O_TRUNC for flags in seen_flags)

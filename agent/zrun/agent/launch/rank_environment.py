@@ -24,7 +24,7 @@ from zrun.agent.monitor.flight_recorder import torch_dump_dir
 from zrun.core import env
 from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.peer_snapshots import Peers, key_for
-from zrun.core.storage.path import parse_location
+from zrun.core.split_runs import locate_for_writing
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.wire.order import LaunchPlan
 
@@ -112,7 +112,7 @@ def _gpu_variables(spec: JobSpec, plan: LaunchPlan, submitted: Mapping[str, str]
 
 def _attempt_variables(spec: JobSpec, plan: LaunchPlan, paths: AttemptPaths) -> dict[str, str]:
     """Return the variables that tell a rank its job, its attempt, its directories and its settings."""
-    checkpoints = parse_location(spec.checkpoint.dir, paths.folder.root)
+    checkpoints = locate_for_writing(spec.checkpoint.dir, paths.folder.root)
     return {
         env.JOB: str(paths.job),
         env.NAME: spec.name,

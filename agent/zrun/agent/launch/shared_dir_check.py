@@ -19,7 +19,8 @@ from zrun.agent.launch.torchrun import AttemptPaths, python_of
 from zrun.core import env
 from zrun.core.host.atomic_files import create_exclusive
 from zrun.core.host.shared_files import FILE_MODE, make_shared_folder
-from zrun.core.storage.path import ObjectPath, parse_location
+from zrun.core.split_runs import locate_for_writing
+from zrun.core.storage.path import ObjectPath
 from zrun.formats.checkpoint.directory import CONTROL
 from zrun.formats.checkpoint.probe import SIGN, parse_result
 from zrun.spec.job import JobSpec
@@ -34,7 +35,7 @@ _STORE_TIMEOUT_S: Final = 120.0
 
 async def check_job(spec: JobSpec, paths: AttemptPaths, plan: LaunchPlan, environment: Mapping[str, str]) -> str:
     """Check the job's checkpoint directory or object store. Return an error message, or an empty string."""
-    place = parse_location(spec.checkpoint.dir, paths.folder.root)
+    place = locate_for_writing(spec.checkpoint.dir, paths.folder.root)
     if not isinstance(place, ObjectPath):
         # The first node cannot see this node's run directory, and the checkpoints are inside it.
         if env.UNSHARED_RUN_DIR in environment and place.is_relative_to(paths.folder.root):

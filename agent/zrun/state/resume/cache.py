@@ -11,6 +11,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.guard import Guard, summarize
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.split_runs import locate_for_writing
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_size
 from zrun.formats.checkpoint import frozen_store
@@ -58,7 +59,7 @@ class Cache:
         self._saver = saver
         self._directory = parse_location(env.get(env.CHECKPOINT_DIR))
         settings = context.settings
-        default_directory = Path(env.get(env.RUN_DIR), "checkpoints")
+        default_directory = locate_for_writing("checkpoints", Path(env.get(env.RUN_DIR)))
         self._is_cache = (
             self._directory == default_directory and not sets_retention(settings) and settings.rollback_step is None
         )

@@ -1,6 +1,7 @@
 """Works out what deleting a run frees and what it must spare, and deletes it.
 
-Only the run directory is touched. Links are never followed, and file systems mounted inside it are left alone.
+Only the run directory is touched, and a split run's folder in its project. Links are never followed, and file systems
+mounted inside them are left alone.
 
 `zrun rm` and `zrun clean` call `find_obstacle`, `plan_removal` and `Removal.execute`, in that order. A checkpoint is
 spared if `zrun ckpt pin` has *pinned* it, or if it has *added files*, which zrun has not written. The *control folder*,
@@ -17,6 +18,7 @@ from typing import Final
 from zrun.client import slurm_queue
 from zrun.client.lookup import coordinator_responds
 from zrun.client.stored import read_spec, read_state
+from zrun.core import split_runs
 from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
@@ -91,23 +93,32 @@ def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
     """Whether `run` keeps its checkpoints inside `folder`, or starts from a checkpoint there."""
     settings = read_spec(run)["checkpoint"]
     places = (run.root / settings["dir"], run.root / settings["resume"])
-    return any(place.resolve().is_relative_to(folder.root.resolve()) for place in places)
+    return any(place.resolve().is_relative_to(root.resolve()) for place in places for root in _list_roots(folder))
+
+
+def _list_roots(folder: RunFolder) -> list[Path]:
+    """Return the run directory, after a split run's folder in its project."""
+    in_project = split_runs.find_project_folder(folder.root)
+    if in_project is not None and in_project.is_dir() and not in_project.is_symlink():
+        return [in_project, folder.root]
+    return [folder.root]
 
 
 def plan_removal(folder: RunFolder) -> Removal:
     """List what can be deleted. Raises OSError if part of the directory is unreadable, because it may hold a pin."""
     spared: dict[Path, str] = {}
-    paths = list(_walk(folder.root, spared))  # also fills `spared`
+    paths = [path for root in _list_roots(folder) for path in (*_walk(root, spared), root)]  # also fills `spared`
     # A spared path needs its parent folders, and the files by which commands find the run.
     needed_by_spared = {parent for path in spared for parent in path.parents}
     if spared:
         needed_by_spared.update(_identifying_files(folder))
+        if split_runs.find_project_folder(folder.root) is not None:
+            link = folder.root / read_spec(folder)["checkpoint"]["dir"]
+            needed_by_spared.update((link, *link.parents, folder.root))
 
     # These go last, so that commands still find a run whose deletion has failed.
     last = (*_identifying_files(folder), folder.root)
-    paths = sorted(
-        (path for path in (*paths, folder.root) if path not in needed_by_spared), key=lambda path: path in last
-    )
+    paths = sorted((path for path in paths if path not in needed_by_spared), key=lambda path: path in last)
 
     # Hard links count once.
     sizes = {(stat.st_dev, stat.st_ino): stat.st_blocks * 512 for stat in map(os.lstat, paths)}

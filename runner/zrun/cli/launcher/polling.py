@@ -6,6 +6,7 @@ process is left that could do so.
 
 from typing import TYPE_CHECKING, Any, Final
 
+from zrun.cli.launcher.lease_watch import LeaseWatch
 from zrun.cli.output.display import Display
 from zrun.client import slurm_queue
 from zrun.client.lookup import Target, is_supervised
@@ -36,6 +37,7 @@ class CoordinatorPoller:
         self._outside_allocation = outside_allocation
         self._client: Client | None = None
         self._unreachable_since: float | None = None
+        self._lease_watch = LeaseWatch(target.folder) if target.folder and not target.coordinator else None
 
     def client(self) -> "Client":
         if self._client is None:
@@ -49,6 +51,8 @@ class CoordinatorPoller:
         """
         if supervisor is not None:
             raise_if_taken_over(self._target.job, supervisor)
+        if self._lease_watch is not None and (warning := self._lease_watch.poll(now)):
+            self._display.say_once(f"warning: {warning}")
         try:
             status = self.client().status(self._target.job)
         except (NotAllowedError, NotFoundError, UsageError):

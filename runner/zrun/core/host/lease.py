@@ -7,6 +7,7 @@ error, a stall or a deleted file never counts as a loss.
 Whether a holder is still there is for the successor to judge (launch/holders.py).
 """
 
+import errno
 import json
 import os
 import socket
@@ -22,10 +23,13 @@ from zrun.core.host.procfs import Proc, read_start_time, this_machine
 LEASE_S: Final = 15.0
 """A lease *lapses* once its file has not changed for this long."""
 RENEW_S: Final = 3.0
+_FAILURES_TO_LAPSE: Final = round(LEASE_S / RENEW_S)
 _RELEASE_S: Final = 5.0
 """How long a release waits for stalled storage. The lease then lapses instead."""
 _RECORD_BYTES: Final = 256
 """A record is padded to this size, so that it can be overwritten in place, even on a full disk."""
+_NOT_IN_PLACE: Final = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ESPIPE})
+"""Errors of a mounted bucket that only replaces whole files. rclone and Mountpoint for S3 answer with EPERM."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +91,7 @@ class Lease:
         self._file = _file(name, number)
         self._renewals = 0
         self._was_missing = False
+        self._needs_truncation = False
         self._is_releasing = False
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
@@ -105,9 +110,12 @@ class Lease:
                 _file(name, number).unlink()
         return lease
 
-    def keep(self, on_lost: Callable[[], None]) -> None:
-        """Renew the lease in a thread, which calls `on_lost` if another process takes it."""
-        self._thread = threading.Thread(target=self._keep, args=(on_lost,), name="lease", daemon=True)
+    def keep(self, on_lost: Callable[[], None], on_failing: Callable[[str], None] = lambda _: None) -> None:
+        """Renew the lease in a thread, which calls `on_lost` if another process takes it.
+
+        `on_failing` gets a message once the renewals have failed for so long that the lease lapses.
+        """
+        self._thread = threading.Thread(target=self._keep, args=(on_lost, on_failing), name="lease", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -121,12 +129,19 @@ class Lease:
         self._is_releasing = True
         self.stop()
 
-    def _keep(self, on_lost: Callable[[], None]) -> None:
+    def _keep(self, on_lost: Callable[[], None], on_failing: Callable[[str], None]) -> None:
+        failures = 0
         while True:
-            with suppress(OSError):  # the next renewal tries again
+            try:
                 if not self._renew():
                     on_lost()
                     return
+                failures = 0
+            except OSError as error:  # the next renewal tries again
+                # A job that has saved nothing yet has no folder for the lease.
+                failures = 0 if isinstance(error, FileNotFoundError) else failures + 1
+                if failures == _FAILURES_TO_LAPSE:
+                    on_failing(f"the lease {self._file} cannot be renewed ({error.strerror})")
             if self._stopped.wait(RENEW_S):
                 break
         if self._is_releasing:
@@ -145,7 +160,7 @@ class Lease:
         is_due = self._was_missing
         self._was_missing = is_missing
         if not is_missing:
-            self._write()
+            self._overwrite()
         elif is_due:
             self._write(os.O_CREAT | os.O_EXCL)
         return True
@@ -154,7 +169,20 @@ class Lease:
         if self._number == 1:
             self._file.unlink()
         else:  # a predecessor may only be suspended, and must still find that it has lost the lease
-            self._write(has_released=True)
+            self._overwrite(has_released=True)
+
+    def _overwrite(self, *, has_released: bool = False) -> None:
+        """Write in place if that is allowed. After a truncation, a full disk or a kill would leave the file empty."""
+        if not self._needs_truncation:
+            try:
+                self._write(has_released=has_released)
+            except OSError as error:
+                if error.errno not in _NOT_IN_PLACE:
+                    raise
+            else:
+                return
+        self._write(os.O_TRUNC, has_released=has_released)
+        self._needs_truncation = True
 
     def _write(self, flags: int = 0, *, has_released: bool = False) -> None:
         record = {

@@ -50,3 +50,8 @@ def stat_new_file(folder: Path) -> os.stat_result:
     """Return the status that a new file with mode 0600 gets in `folder`. Raises OSError."""
     with unnamed_probe(folder) as handle:
         return os.fstat(handle)
+
+
+def has_fixed_modes(folder: Path) -> bool:
+    """Whether other users get access to a file that is created as private, as on SMB. Raises OSError."""
+    return bool(stat_new_file(folder).st_mode & 0o077)

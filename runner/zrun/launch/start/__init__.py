@@ -5,6 +5,7 @@
 - cluster.py submits a run to a standing coordinator.
 - slurm.py submits a batch script, whose allocations then prepare the run.
 - adoption.py continues a run whose directory is gone, from its checkpoints.
+- buckets.py warns if a second launch may not see the run's lease.
 - access_token.py replaces a token that other users could read, and keeps one off a volume that maps users.
 - checkpoint_dir.py refuses a `checkpoint.dir` that is unreachable or belongs to another run.
 - plan_check.py warns of a model that will not fit.

@@ -43,6 +43,11 @@ def read_record(directory: Path) -> CommandRecord | None:
     return command_record.read(directory / CONTROL)
 
 
+def remove_record(directory: Path) -> None:
+    with suppress(OSError):
+        (directory / CONTROL / command_record.FILE).unlink()
+
+
 def adopt(directory: Path, *, job: str, name: str, runs_dir: Path, say: Callable[[str], None]) -> RunChoice | None:
     """Return the run `job` with a new run directory, or None unless `directory` has its checkpoints and no others."""
     try:

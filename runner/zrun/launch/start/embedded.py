@@ -28,13 +28,14 @@ from zrun.core.stdio import say
 from zrun.core.strings.secret_references import reveal_variables
 from zrun.core.task_files import task_number_file
 from zrun.formats import other_runs
-from zrun.launch import holders, runs, slurm_runs
+from zrun.launch import holders, lost_runs, runs, slurm_runs
 from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.same_command import Command
 from zrun.launch.start.access_token import place_token, secure_token
+from zrun.launch.start.buckets import describe_unsure_lease
 from zrun.launch.start.checkpoint_dir import check_checkpoints, check_not_in_use
 from zrun.launch.start.continued import continue_run
 from zrun.launch.start.plan_check import check_plan
@@ -110,9 +111,12 @@ def prepare_run(
         _register(spec, folder, observer, keeps_place=is_same_slurm_job)
 
         token_warning = place_token(folder, spec, backend)
-        # A command says it for all its launches, and the first task of srun for all tasks.
-        if token_warning and observer.host is None and slurm_runs.own_task_number(spec) in ("", "0"):
-            say(f"zrun: warning: {token_warning}")
+        # A command warns for all its launches, and the first task of srun for all tasks.
+        if observer.host is None and slurm_runs.own_task_number(spec) in ("", "0"):
+            for warning in filter(None, (token_warning, describe_unsure_lease(folder, spec.checkpoint.dir))):
+                say(f"zrun: warning: {warning}")
+        if is_new and not origin.fresh and (notice := lost_runs.describe_left_checkpoints(folder, spec)):
+            say(f"zrun: {notice}")
         _print_notices(spec, folder, backend)
         check_plan(spec, folder, here=is_local)  # prints the warnings of `zrun plan`
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.client.stored import read_spec
+from zrun.core import split_runs
 from zrun.core.host.file_system import is_network
 from zrun.core.host.lease import Holder, Lease, read_holder
 from zrun.core.host.shared_files import FILE_MODE
@@ -38,7 +39,9 @@ class LeaseNames:
     @classmethod
     def of(cls, folder: RunFolder, checkpoint_dir: str | None = None) -> "LeaseNames":
         """`checkpoint_dir` is the job's field, by default as the run has stored it."""
-        directory = Path(read_spec(folder)["checkpoint"]["dir"] if checkpoint_dir is None else checkpoint_dir)
+        if checkpoint_dir is None:
+            checkpoint_dir = read_spec(folder)["checkpoint"]["dir"]
+        directory = split_runs.find_checkpoints(folder.root, checkpoint_dir) or Path(checkpoint_dir)
         is_shared = directory.is_absolute() and is_network(directory)
         return cls(
             folder.root / "lease" if is_network(folder.root) else None,
@@ -52,10 +55,14 @@ class LeaseNames:
 
 @dataclass(slots=True)
 class RunLease:
-    """The leases that this process holds for a run. `lost` is set once another launch has taken one of them."""
+    """The leases that this process holds for a run.
+
+    `lost` is set once another launch has taken one of them, and `warning` once the renewals of one keep failing.
+    """
 
     leases: list[Lease] = field(default_factory=list)
     lost: threading.Event = field(default_factory=threading.Event)
+    warning: str = ""
 
     @classmethod
     def take(cls, names: LeaseNames, previous: dict[Path, Holder | None]) -> "RunLease":
@@ -91,15 +98,22 @@ class RunLease:
                     inherited.lost.set()
         return inherited
 
-    def keep(self, on_lost: Callable[[], None] = lambda: None) -> None:
-        """Renew the leases. Each has a thread, because one file system may stall alone."""
+    def keep(self, on_change: Callable[[], None] = lambda: None) -> None:
+        """Renew the leases. Each has a thread, because one file system may stall alone.
+
+        `on_change` is called once `lost` or `warning` is set.
+        """
 
         def note_loss() -> None:
             self.lost.set()
-            on_lost()
+            on_change()
+
+        def note_failure(why: str) -> None:
+            self.warning = f"{why}, so a second launch on another machine could take the run; the job goes on"
+            on_change()
 
         for lease in self.leases:
-            lease.keep(note_loss)
+            lease.keep(note_loss, note_failure)
 
     def hand_over(self) -> None:
         """Leave the leases to the supervisor that is about to start."""

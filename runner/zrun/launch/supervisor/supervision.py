@@ -77,6 +77,7 @@ class Supervision(ABC, Generic[C]):
         self._restored = False
         """The run directory was deleted, and has been created again."""
         self._is_taken_over = False
+        self._lease_warning = ""
         self._time_limit = TimeLimitWatch(folder, self.log)
         # A write to this pipe interrupts `wait`.
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -108,6 +109,10 @@ class Supervision(ABC, Generic[C]):
         while True:
             if lease.lost.is_set():
                 return self._give_way(lease)
+            if lease.warning != self._lease_warning:
+                self._lease_warning = lease.warning
+                self.log(self._lease_warning)
+                self._write_state()
             now = time.monotonic()
             self._restore_folder(now)
             self.collect_exits(now)
@@ -301,6 +306,7 @@ class Supervision(ABC, Generic[C]):
             "failed": self.failure_reason,
             "failed_program": self.failed_program,
             "crash_loop": self.crash_loop,
+            "lease_warning": self._lease_warning,
         }
 
         try:

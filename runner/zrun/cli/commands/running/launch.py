@@ -39,7 +39,7 @@ from zrun.client import slurm_record, unlisted_runs
 from zrun.client.lookup import Target
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.client.stored import read_state
-from zrun.core import env, support
+from zrun.core import env, split_runs, support
 from zrun.core.errors import Exit, SpecError, UsageError
 from zrun.core.states import JobState
 from zrun.core.strings.secret_references import replace_secrets_with_references, resolve_secret_references
@@ -219,8 +219,11 @@ def launch(
     if not agents_have_own_zrun:
         # Let the ranks use this shell's Python, in case zrun is installed apart from it.
         spec = with_active_python(spec, env.snapshot())
-    is_submitted = on == "kubernetes" or address or (on == "slurm" and allocation is None)
-    runs_dir = choose_runs_folder(file.absolute().parent, run_dir, None if is_submitted else spec, resume)
+    is_embedded = on != "kubernetes" and not address
+    is_submitted = not is_embedded or (on == "slurm" and allocation is None)
+    runs_dir = choose_runs_folder(
+        file.absolute().parent, run_dir, None if is_submitted else spec, resume, has_token=is_embedded
+    )
     additions = job_input.additions(spec)  # what the command line and this shell have added to the job file
 
     if on == "slurm" and allocation is None:
@@ -230,7 +233,7 @@ def launch(
 
     spec = inherited.inherit_non_utf8(spec)
     _warn_of_settings(spec)
-    if on != "kubernetes" and not address:  # a cluster keeps its runs itself
+    if is_embedded:  # a cluster keeps its runs itself
         warn_of_lost_runs(runs_dir, is_chosen=run_dir is not None)
     job_file = JobFile(runs_dir, spec, allocation, fresh=fresh, resume=resume, additions=additions)
     # Keep the file's text, without secrets, for `_find_earlier_text` after a requeue.
@@ -368,7 +371,12 @@ def _find_way(on: str, agents: str | None, coordinator: str) -> Way:
 
 
 def choose_runs_folder(
-    project: Path, run_dir: Path | None, spec: JobSpec | None = None, resume: str | None = None
+    project: Path,
+    run_dir: Path | None,
+    spec: JobSpec | None = None,
+    resume: str | None = None,
+    *,
+    has_token: bool = True,
 ) -> Path:
     """Return the parent of the run directories, and tell the user what is surprising about the default.
 
@@ -376,11 +384,18 @@ def choose_runs_folder(
     """
     if run_dir is not None:
         return run_dir.absolute()
-    folder = default_runs_folder(project)
+    folder = default_runs_folder(project, has_token=has_token)
     if spec is not None and (on_volume := runs_on_volume.choose_folder(folder, spec, resume)):
         console.say(f"zrun: {folder} would end with the container, so runs are stored in {on_volume}")
         return on_volume
-    if folder.parent != project:
+    if project_runs := split_runs.find_project_runs(folder):
+        if env.get("SLURM_PROCID", "0") == "0":
+            console.say(
+                f"zrun: warning: the file system of {project} has fixed modes, so the run's token, logs and records "
+                f"are stored in {folder}; the default checkpoint.dir stays in {project_runs}",
+                "yellow",
+            )
+    elif folder.parent != project:
         console.say(f"zrun: {project / 'runs'} is not writable, so runs are stored in {folder}")
     elif notice := sharing_notice(folder):
         console.say(f"zrun: {notice}")

@@ -28,7 +28,7 @@ from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
 from zrun.client.lookup import Target, read_json
 from zrun.client.resume_hints import repeat_batch_script
 from zrun.client.stored import StoredSpec, check_own, read_spec, read_state
-from zrun.core import env
+from zrun.core import env, split_runs
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host import atomic_files
 from zrun.core.resume_advice import TYPED, repeat_command, spell_out
@@ -42,6 +42,7 @@ from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options
 from zrun.launch.start.access_token import place_token
+from zrun.launch.start.buckets import describe_unsure_lease
 from zrun.launch.start.continued import prepare_resume
 from zrun.launch.start.embedded import hand_over, make_starter
 from zrun.launch.stop_requests import to_numbers
@@ -221,8 +222,11 @@ def _prepare_here(
     with ExitStack() as on_error:
         on_error.callback(lease.release)
         prepare_resume(folder, spec_json, rollback, fenced="Slurm" if is_fenced else "")
-        if token_warning := place_token(folder, spec_from_dict(spec_json), backend):
-            console.say(f"zrun: warning: {token_warning}")
+        spec = spec_from_dict(spec_json)
+        split_runs.link_checkpoints(folder.root, spec.checkpoint.dir)
+        warnings = (place_token(folder, spec, backend), describe_unsure_lease(folder, spec.checkpoint.dir))
+        for warning in filter(None, warnings):
+            console.say(f"zrun: warning: {warning}")
         runs.move_to_slurm_job(folder)
         slurm_runs.begin(folder)
         write_backend(folder, backend)
