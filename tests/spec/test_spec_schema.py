@@ -79,7 +79,8 @@ def test_the_table_covers_every_attribute_of_the_job() -> None:
     assert attributes(JOB) | {"allow_changed", "torchrun", "active_python"} == set(JobSpec.__struct_fields__)
     for one in JOB.fields:
         if isinstance(one.kind, Block):
-            derived = {"watchdog": {"explicit_defaults"}, "restart": {"request_explicit"}}.get(one.name, set())
+            by_block = {"watchdog": {"explicit_defaults"}, "restart": {"request_explicit", "requesting_budgets"}}
+            derived = by_block.get(one.name, set())
             assert attributes(one.kind) | derived == set(one.kind.struct.__struct_fields__), one.name  # type: ignore[attr-defined]
 
 

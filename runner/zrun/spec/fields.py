@@ -292,10 +292,14 @@ RULE: Final = Block(
 
 class RestartBlock(Block):
     def show(self, value: Any) -> Any:
-        """Leave out the fields that would ask for restarts, if the policy only follows from `rules` or `args`."""
+        """Leave out the fields that would ask for restarts, if the policy only follows from other fields."""
+        shown = super().show(value)
+        if value.requesting_budgets is not None:
+            shown["budgets"] = {name: shown["budgets"][name] for name in value.requesting_budgets}
+            return {name: part for name, part in shown.items() if name not in ("policy", "max_restarts")}
         is_implied = value.policy == "on-failure" and not value.is_requested
         omitted = ("policy", "max_restarts", "budgets") if is_implied else ()
-        return {name: part for name, part in super().show(value).items() if name not in omitted}
+        return {name: part for name, part in shown.items() if name not in omitted}
 
 
 RESTART: Final = RestartBlock(
@@ -304,11 +308,9 @@ RESTART: Final = RestartBlock(
         Field(
             "policy",
             choice("auto", "on-failure", "never"),
-            "`on-failure` restarts the job after a fault. `auto` does too, unless the script has appended to data "
-            "files and has taken no optimizer step, or several ranks raise the same error in the job's first step. "
-            "The default is `on-failure` if you set `max_restarts`, `budgets`, "
-            "`rules` or `args`. With only the last two, zrun still makes no restart that "
-            "[would do damage](faults.md#when-a-restart-would-do-damage).",
+            "`auto` restarts the job after a fault, unless that "
+            "[would do damage](faults.md#when-a-restart-would-do-damage). With `on-failure`, the job asks for restarts "
+            "in those cases too.",
         ),
         Field(
             "max_restarts",

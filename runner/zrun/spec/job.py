@@ -136,6 +136,8 @@ class Restart(_Data, frozen=True):
     outage_wait_s: float = OUTAGE_WAIT_S
     request_explicit: bool = False
     """The job asks for restarts, although its values are those that its `rules` or `args` alone would give."""
+    requesting_budgets: list[str] | None = None
+    """The budgets that the job sets, if it sets neither `policy` nor `max_restarts`. None up to 0.9.0."""
 
     @property
     def is_requested(self) -> bool:
@@ -144,6 +146,18 @@ class Restart(_Data, frozen=True):
         has_limits = (self.max_restarts, self.budgets) != (default.max_restarts, default.budgets)
         is_policy_set = self.policy == "on-failure" and not (self.rules or self.args)
         return has_limits or is_policy_set or self.request_explicit
+
+    def is_requested_for(self, fault: str | None) -> bool:
+        """Like `is_requested`, but a budget counts only for its own class of fault, and only if it allows a restart."""
+        default = Restart()
+        names = self.requesting_budgets
+        if names is None and self.policy == "auto" and self.max_restarts == default.max_restarts:
+            all_names = Budgets.__struct_fields__
+            names = [name for name in all_names if getattr(self.budgets, name) != getattr(default.budgets, name)]
+        if names is None:
+            return self.is_requested
+        name = fault if fault in Budgets.__struct_fields__ else "crash"
+        return fault is not None and name in names and getattr(self.budgets, str(name)) != 0
 
 
 class Data(_Data, frozen=True):
@@ -459,6 +473,8 @@ def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
         del fields["restart"]["outage_wait_s"]
     if not spec.restart.request_explicit:
         del fields["restart"]["request_explicit"]
+    if spec.restart.requesting_budgets is None:
+        del fields["restart"]["requesting_budgets"]
     if not spec.watchdog.explicit_defaults:
         del fields["watchdog"]["explicit_defaults"]
     if spec.torchrun is not None and not spec.is_task:

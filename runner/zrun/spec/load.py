@@ -20,7 +20,7 @@ from zrun.core.strings.redact import Redactor
 from zrun.spec.field_types.kinds import BAD, describe_node
 from zrun.spec.fields import JOB, paths
 from zrun.spec.host_check import check_machine, find
-from zrun.spec.job import JobSpec, Restart, apply_observe
+from zrun.spec.job import Budgets, JobSpec, Restart, apply_observe
 from zrun.spec.launchers.translation import Translation
 from zrun.spec.overrides import apply_overrides, variables
 from zrun.spec.resolve import expand_variables, list_secrets
@@ -219,6 +219,10 @@ def _resolve_restart(restart: Restart, root: MappingNode) -> Restart:
     has_policy = block.get("policy") is not None
     if configured and not has_policy:
         restart = replace(restart, policy="on-failure")
+    budgets = nodes.get("budgets")
+    if isinstance(budgets, MappingNode) and not has_policy and "max_restarts" not in configured:
+        names = [name for name in Budgets.__struct_fields__ if budgets.get(name) is not None]
+        restart = replace(restart, requesting_budgets=names)
 
     is_requested = restart.policy == "on-failure" and (has_policy or bool(configured & {"max_restarts", "budgets"}))
     return replace(restart, request_explicit=is_requested and not restart.is_requested)

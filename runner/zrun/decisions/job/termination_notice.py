@@ -47,7 +47,7 @@ def _handle_departure(context: EventContext, node: Member, leaving_in_s: float, 
     # A job that is waiting for an outage to end has no workers, so no exit will prompt a later decision. If all its
     # nodes are leaving, it must be preempted now.
     all_leave = outages.is_waiting(job) and all(member.leaving_in_s is not None for member in members(job))
-    if is_only_node or all_leave or forbids_restarts(job):
+    if is_only_node or all_leave or forbids_restarts(job, FaultClass.PREEMPTION):
         preempt(context, leaving_in_s, why)
     elif job.stage in TRAINING:
         context.open_incident(FaultClass.PREEMPTION, why)

@@ -1,7 +1,8 @@
 """Tracks the data files that a script appends to.
 
 A restart runs the script from the top, and so repeats their rows. A script that appends and takes no training step is
-therefore not restarted by default. For any other, the files that may have duplicates are reported.
+therefore not restarted by default, unless `restart.args` would resume it. For any other, the files that may have
+duplicates are reported.
 """
 
 from collections import Counter
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import PurePath
 
 from zrun.core.strings.formatting import format_list
+from zrun.decisions.job.recovery.requests import Cause, asks_for_restarts
 from zrun.decisions.job.recovery.stages import is_stage_before_training
 from zrun.decisions.job.state import Job
 from zrun.wire.report import MAX_FILES
@@ -21,12 +23,16 @@ def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> 
         record.appended[node] = tuple(paths)
 
 
-def reason_not_to_repeat(job: Job) -> str:
-    """Return why the script should not be restarted unless the user asks, or ""."""
+def reason_not_to_repeat(job: Job, cause: Cause) -> str:
+    """Return why the script should not be restarted after `cause`, or ""."""
+    if asks_for_restarts(job, cause, formerly_by_policy=True):
+        return ""
     if job.latest_attempt is None or any(attempt.completed or attempt.last_step for attempt in job.attempts):
         return ""
     if is_stage_before_training(job):
         return "not retried: this line of the command has taken no training step"
+    if any(attempt.protection is not None and attempt.protection.has_save_to_pass for attempt in job.attempts):
+        return ""
     names = sorted({PurePath(path).name for paths in job.latest_attempt.appended.values() for path in paths})
     return f"not retried: a restart would append to {format_list(names, 3)} again" if names else ""
 

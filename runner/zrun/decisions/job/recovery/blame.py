@@ -24,6 +24,7 @@ from zrun.decisions.job.recovery.error_patterns import (
     is_in_first_step,
     is_script_exception,
 )
+from zrun.decisions.job.recovery.requests import asks_for_restarts
 from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
 from zrun.decisions.job.recovery.start_errors import describe_start_error
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
@@ -158,7 +159,7 @@ def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | Non
         return _blame_bug(f"{reason}, and a retry failed at the same step", occurrences)
 
     # But a job that has never finished a step has nothing to lose, and fails at once.
-    has_asked_for_restarts = job.spec.restart.policy != "auto"
+    has_asked_for_restarts = asks_for_restarts(job, occurrences[-1].incident.verdict, formerly_by_policy=True)
     if is_script_exception(evidence) and is_in_first_step(job, evidence.failure) and not has_asked_for_restarts:
         return Blame(Culprit.BUG, f"{reason} in the job's first step, so it is not retried")
     return Blame(Culprit.CHANCE)

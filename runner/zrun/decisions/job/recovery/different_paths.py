@@ -10,6 +10,7 @@ The job also ends if the ranks part right after the script's first save, since e
 from typing import Final
 
 from zrun.core.resume_point import Obstacle
+from zrun.decisions.job.recovery.requests import asks_for_restarts
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.policy import Policy
@@ -21,7 +22,7 @@ _NO_RESUME: Final = frozenset({Obstacle.NO_CHECKPOINT, Obstacle.IGNORED, Obstacl
 
 def reason_not_to_start_over(job: Job, incident: Incident) -> str:
     """Return why this incident is not retried, or "" if the rule does not apply or the user has asked for restarts."""
-    if job.policy < Policy.V8 or job.spec is None or job.spec.restart.policy != "auto":
+    if job.policy < Policy.V8 or asks_for_restarts(job, incident.verdict, formerly_by_policy=True):
         return ""
     if _is_proved_disagreement(incident) and _would_start_over(job):
         return "not retried: a restart would train from step 1, and the ranks would probably disagree again"

@@ -12,6 +12,7 @@ from zrun.core.diagnosis.outage import Outage
 from zrun.core.diagnosis.risks import TRAINING_REPEATED
 from zrun.core.states import FaultClass
 from zrun.decisions.job.recovery.error_patterns import Occurrence, is_script_exception
+from zrun.decisions.job.recovery.requests import asks_for_restarts
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, LateError
 from zrun.decisions.root_cause.signature import failure_signature
@@ -23,7 +24,7 @@ _TORCH_DISTRIBUTED: Final = "torch.distributed."
 def find_late_error(job: Job) -> LateError | None:
     """Return the late error for which the next attempt, an automatic restart, must not start over."""
     attempt = job.latest_attempt
-    if attempt is None or job.spec is None or job.spec.restart.is_requested:
+    if attempt is None or job.spec is None or asks_for_restarts(job, None):
         return None
     # It may take several attempts to get the script through its set-up, or to try the values for its resume option.
     if attempt.late_error is not None and _is_undecided(attempt, attempt.late_error):
@@ -47,7 +48,9 @@ def _find_in_attempt(job: Job, spec: JobSpec, attempt: AttemptRecord) -> LateErr
     if attempt.protection is not None and attempt.protection.saver == "zrun":
         return None
     cause = incident.verdict.failure
-    if first_match(spec.restart.rules, incident.verdict) or not _is_own(Occurrence(attempt, incident, cause)):
+    if asks_for_restarts(job, incident.verdict) or first_match(spec.restart.rules, incident.verdict):
+        return None
+    if not _is_own(Occurrence(attempt, incident, cause)):
         return None
 
     # A rank that does not save may be unable to tell, and be the first to raise. Any with the same error will do.

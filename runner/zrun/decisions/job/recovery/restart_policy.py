@@ -19,6 +19,7 @@ from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.lasting_failures import decide_by_blame
 from zrun.decisions.job.recovery.option_tries import advise_on_conflict, describe_tries, find_failure
 from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, describe_end_of_wait
+from zrun.decisions.job.recovery.requests import Cause, asks_for_restarts
 from zrun.decisions.job.recovery.restart_rules import Match, first_match
 from zrun.decisions.job.recovery.retry_save import ended_in_retry_save
 from zrun.decisions.job.recovery.suspect_nodes import (
@@ -54,18 +55,18 @@ _OBSERVE_HINT: Final = "launch it without --observe to have faults restarted"
 _APPEND_HINT: Final = "if the script skips finished work, allow restarts with --max-restarts or restart.max_restarts"
 
 
-def forbids_restarts(job: Job) -> bool:
+def forbids_restarts(job: Job, cause: Cause = None) -> bool:
     """Return whether only a user's command may start another attempt, even where a restart would cost no budget."""
     if job.spec is None:
         return False
     # A script that takes no steps and appends to data files would append the same data again.
-    would_repeat = job.spec.restart.policy == "auto" and bool(reason_not_to_repeat(job))
-    return job.spec.observe or would_repeat or _is_max_restarts_zero(job) or _would_restart_alone(job, job.spec)
+    would_repeat = bool(reason_not_to_repeat(job, cause))
+    return job.spec.observe or would_repeat or _is_max_restarts_zero(job) or _would_restart_alone(job, cause)
 
 
-def _would_restart_alone(job: Job, spec: JobSpec) -> bool:
+def _would_restart_alone(job: Job, cause: Cause) -> bool:
     """Return whether a restart would leave out some ranks of the process group, and the user has asked for none."""
-    return outside_ranks.has_outside_ranks(job.attempts) and not spec.restart.is_requested
+    return outside_ranks.has_outside_ranks(job.attempts) and not asks_for_restarts(job, cause)
 
 
 def _is_max_restarts_zero(job: Job) -> bool:
@@ -90,7 +91,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
         raise AssertionError("no decision without a verdict")
 
     # The user has launched an unfinished job again, whose agents are gone. No setting forbids that new attempt.
-    if attempt.missing_since_launch and (forbids_restarts(job) or spec.restart.policy == "never"):
+    if attempt.missing_since_launch and (forbids_restarts(job, verdict) or spec.restart.policy == "never"):
         return Decision(restart=True, reason="the attempt was interrupted, and the job has been launched again")
     # The script has chosen its exit status on purpose.
     if incident.fault is FaultClass.EXIT:
@@ -128,12 +129,10 @@ def _decide_by_settings(
     all_nodes_leave = all(job.nodes[node].leaving_in_s is not None for node in attempt.nodes)
     if _is_max_restarts_zero(job) and not all_nodes_leave:
         return Decision(restart=False, reason="not retried: max_restarts is 0")
-    if rule is None and not all_nodes_leave and _would_restart_alone(job, spec):
+    if rule is None and not all_nodes_leave and _would_restart_alone(job, verdict):
         return Decision(restart=False, reason=outside_ranks.REASON, hint=outside_ranks.HINT)
-    # A script that takes no steps and appends to data files would append the same data again. So it is restarted only
-    # if the user asks for that, with another policy than `auto` or with a rule.
-    is_left_to_zrun = spec.restart.policy == "auto" and rule is None
-    if is_left_to_zrun and not all_nodes_leave and (reason := reason_not_to_repeat(job)):
+    # A script that takes no steps and appends to data files would append the same data again.
+    if rule is None and not all_nodes_leave and (reason := reason_not_to_repeat(job, verdict)):
         return Decision(restart=False, reason=reason, hint=_APPEND_HINT)
 
     if incident.fault is FaultClass.OUTAGE:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from zrun.core.states import FaultClass
 from zrun.core.strings.pattern import Pattern
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import Rule
@@ -23,6 +24,11 @@ def first_match(rules: Sequence[Rule], verdict: Verdict) -> Match | None:
         if description:
             return Match(rule.do, description)
     return None
+
+
+def first_match_of_class(rules: Sequence[Rule], fault: FaultClass) -> Rule | None:
+    """Return the rule for a restart that no failure has caused, such as one for a preemption."""
+    return next((rule for rule in rules if rule.fault == fault), None)
 
 
 def _matches(rule: Rule, verdict: Verdict) -> str:
