@@ -3,7 +3,9 @@
 import os
 import shutil
 import time
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,6 +14,9 @@ from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.run_check import RunCheck
+from zrun.restart.script_saves import hooks
 from zrun.restart.verify import results
 from zrun.restart.verify.edits import edits_of
 
@@ -176,3 +181,62 @@ def test_the_jobs_own_files_are_replaced(begin, monkeypatch):
     first.save("initial.pt").train(2).save("best.pt").train(2).save()
     second = begin(2).save("initial.pt").load().train().save("best.pt").train().save()
     assert second.outcome == ([4], [True], [])
+
+
+def download(*names):
+    """Write the files again with their content, as a child process would."""
+    time.sleep(0.02)  # a file's times come from a clock that lags by up to a tick
+    for name in names:
+        os.utime(name, (time.time() + 60,) * 2)
+
+
+@pytest.mark.parametrize("is_before_the_attempt", [False, True])
+def test_a_download_from_which_the_script_has_resumed_is_replaced(begin, is_before_the_attempt):
+    begin(1).train(2).save().train(2)
+    if is_before_the_attempt:
+        download("last.pt")
+    second = begin(2)
+    if not is_before_the_attempt:
+        download("last.pt")
+    assert second.load().train().save().outcome == ([2], [True], [])
+
+
+def test_so_is_a_file_that_the_set_up_has_downloaded_with_it(begin):
+    begin(1).train(2).save("best.pt").train(2).save().train(2)
+    second = begin(2)
+    download("best.pt", "last.pt")
+    assert second.load().train().save().save("best.pt").outcome == ([4], [True], [])
+
+
+@pytest.mark.parametrize("moment", ["before the attempt", "in a set-up without a download", "after the resume"])
+def test_a_verified_resume_does_not_excuse_what_someone_else_writes(begin, moment):
+    name = "last.pt" if moment == "after the resume" else "best.pt"
+    begin(1).train(2).save("best.pt").save().train(2)
+    if moment == "before the attempt":
+        write_as_someone_else(name)
+    second = begin(2)
+    download(name if moment == "in a set-up without a download" else "last.pt")
+    second.load().train(2)
+    if moment == "after the resume":
+        download(name)
+    with pytest.raises(ResumeRiskError, match=f"{name}, which someone else has written"):
+        second.save(name)
+
+
+def test_a_file_with_other_weights_is_foreign_although_the_script_has_loaded_it(begin):
+    first = begin(1).train(2).save().train(2)
+    with hooks.current().paused():
+        first.save()
+    download("last.pt")
+    with pytest.raises(ResumeRiskError, match="someone else"):
+        begin(2).load().train().save()
+
+
+@pytest.mark.parametrize(("folder", "is_ended"), [("out/2", False), ("out/b2", True)])
+def test_a_new_folder_is_evidence_of_an_edit_unless_its_name_is_a_number(begin, folder, is_ended):
+    begin(1)
+    Path("train.py").write_text("names = [2, 'b2']")
+    interrupted = SimpleNamespace(settings={}, call=Call("out/1", "train.py:9", ""))
+    check = RunCheck(begin(2).rank)
+    with pytest.raises(ResumeRiskError, match="the output folder was") if is_ended else nullcontext():
+        check.compare_with(Call(folder, "train.py:9", ""), interrupted)

@@ -49,7 +49,9 @@ class RunCheck:
         if call_matching.is_same_folder(call, before, time.time()):
             return
         # A script may draw a new name at each start, so an edit explains the folder only if it spells that name.
-        new_names = set(Path(call.directory).parts) - set(Path(before.directory).parts)
+        # Almost any file spells a mere number, as of the folders out/1 and out/2.
+        new_parts = set(Path(call.directory).parts) - set(Path(before.directory).parts)
+        new_names = {name for name in new_parts if not name.isdigit()}
         if self._auto_resume_marker or edits_of(self._rank).spell_any(new_names):
             self._end_if_unintended(f"the output folder was {before.directory}, not {call.directory}")
 

@@ -2,16 +2,22 @@
 
 A file is foreign if someone else has written it since the job began, as the next experiment does. zrun sees that from
 its time of modification: it is later than the job's start, and than the end of the job's own last write there.
+
+The script's download of its own checkpoint looks the same. So once a resume is verified, the files that it has read are
+not foreign. If they have arrived during this attempt's set-up, neither is any other file that has.
 """
 
+import os
 import stat
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from zrun.core.host.probe_files import stat_new_file
 from zrun.formats.script_saves.file_types import Holds, Kind, kind_of_name
+from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.save_replay import replay_saves
@@ -37,6 +43,14 @@ class ForeignFiles:
         self._edits = edits_of(rank)
         self._training = training_of(rank)
         self._recorded: set[Path] = set()
+        self._reads: dict[Path, tuple[SaveId, os.stat_result]] = {}
+        """The earlier checkpoint files that the script has read, each with its save and its status at that time."""
+
+    def note_read(self, path: Path, save: SaveId | None) -> None:
+        """Call when the script reads a file that belongs to an earlier attempt's `save`."""
+        if save is not None and path not in self._reads and self._edits.is_automatic_restart:
+            with suppress(OSError):
+                self._reads[path] = (save, path.stat())
 
     def on_event(self, event: FileEvent) -> None:
         if event.operation in (Operation.WRITE, Operation.MOVE) and event.kind is Kind.STATE:
@@ -74,12 +88,33 @@ class ForeignFiles:
             # zrun does not see who makes a link.
             if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1 or not is_the_scripts(str(path)):
                 return False
-            own_until = find_end_of_own_writes(self._edits.read_ledger(), path, self._rank.world_size)
+            entries = self._edits.read_ledger()
+            own_until = find_end_of_own_writes(entries, path, self._rank.world_size)
             if own_until is None or status.st_mtime <= own_until + _MARGIN_S:
                 return False
-            return status.st_mtime - _measure_clock_lead(path.parent) > own_until + _MARGIN_S
+            lead_s = _measure_clock_lead(path.parent)
+            return status.st_mtime - lead_s > own_until + _MARGIN_S and not self._is_download(status, entries, lead_s)
         except OSError:
             return False
+
+    def _is_download(self, status: os.stat_result, entries: Sequence[Entry], lead_s: float) -> bool:
+        """Whether the script has verifiably resumed from this file, or has fetched it together with one that it has."""
+        if self._edits.verified_resume is None:
+            return False
+        save, verified_at = self._edits.verified_resume
+        resumed = [read for read_save, read in self._reads.values() if read_save == save]
+        if any((read.st_ino, read.st_mtime_ns) == (status.st_ino, status.st_mtime_ns) for read in resumed):
+            return True
+
+        attempt = self._rank.attempt
+        starts = (entry["at"] for entry in entries if entry["event"] == STARTED and entry["attempt"] == attempt)
+        started_at = min(starts, default=verified_at)
+
+        def has_arrived_in_set_up(file: os.stat_result) -> bool:
+            # A download may set the time of modification to that of the upload, but cannot set `st_ctime`.
+            return bool(started_at <= file.st_ctime - lead_s <= verified_at)
+
+        return has_arrived_in_set_up(status) and any(map(has_arrived_in_set_up, resumed))
 
 
 def find_end_of_own_writes(entries: Sequence[Entry], path: Path, world_size: int) -> float | None:

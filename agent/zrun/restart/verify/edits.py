@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 from zrun.core import env
 from zrun.core.diagnosis.risks import EDITED_TRAINING
 from zrun.core.strings.formatting import format_list
+from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.verify.results import end_job
 from zrun.watch.rank.context import RankContext
@@ -30,6 +31,8 @@ class Edits:
     """Reads the edits from the ledger, where later attempts and the node's other processes find them too."""
 
     def __init__(self, rank: RankContext) -> None:
+        self.verified_resume: tuple[SaveId, float] | None = None
+        """The save whose weights this process was found to have loaded, and the Unix time of that check."""
         self._rank = rank
         self._starts: list[Entry] = []
 
