@@ -247,6 +247,16 @@ def test_a_restart_at_step_one_is_lost_work_whatever_was_saved(resumed, has_load
     assert verdict["resume_point"] is None
 
 
+@pytest.mark.parametrize(
+    ("resumed", "has_loaded", "is_unknown"), [(None, True, True), (None, False, False), (20, True, False)]
+)
+def test_a_resume_at_an_unknown_step_is_called_so(resumed, has_loaded, is_unknown):
+    play = restart(protected(), resumed=resumed).given(protected(attempt=2, has_loaded=has_loaded))
+    assert ("may do so again" in str(resume_point_view(play.job))) == is_unknown
+    verdict = verdict_view(play.given(heard("a", "finished", 2)).done())
+    assert ("a resume at an unknown step" in "\n".join(format_verdict(decode_status(verdict), "/run"))) == is_unknown
+
+
 def test_a_restart_before_any_training_has_lost_nothing():
     play = Playbook()
     play = fails(

@@ -195,10 +195,13 @@ class Tracker:
                 files = history.existing_saved_files(held_files.without_undone(self.ledger.read()))
                 self.earlier_files.update({path: files[path] for path in restored_paths if path in files})
 
-    def before_update(self, _optimizer: object) -> None:
+    def before_update(self, optimizer: object) -> None:
         """End the set-up, follow a warm-up, and record which saves are finished."""
         if not self.earlier_output_handler.is_set_up_over:
             self.set_up_passed()
+        if self.resumption.awaits_optimizer and optimizer is not None and self.is_tracking_thread:
+            with self.guard, self.paused():
+                self.resumption.before_first_update(optimizer)
         if self.resumption.needs_updates and self.is_tracking_thread:
             with self.guard, self.paused():
                 self.resumption.before_update()
@@ -243,7 +246,7 @@ class Tracker:
             return None  # the script may still load after its first few steps
         if self._training.uses_session:
             return None  # a Session reports its own resume
-        if resumption.has_resumed():
+        if resumption.has_resumed() or resumption.has_resumed_unseen:
             return True
         # If a script without countable steps has read its earlier files, zrun cannot tell whether that was a resume.
         return None if self._uncounted_saves.were_read and not self._training.step else False

@@ -5,6 +5,7 @@ resumed training continues. Those return the risks that they find, or `Agreed`, 
 *engine* is a wrapper, such as DeepSpeed's, that owns the real optimizer and may keep *master* copies of the weights.
 """
 
+import hashlib
 import math
 from collections.abc import Iterable
 from typing import Any, Final, TypedDict
@@ -13,6 +14,8 @@ from zrun.restart.verify import digests, live_objects
 from zrun.restart.verify.results import Agreed, FoundRisk, Result, Risk, hint_for
 
 _MAX_TENSORS: Final = 256
+_HEX_DIGITS: Final = 8
+"""The length of one sampled value in a digest."""
 
 
 class Sample(TypedDict):
@@ -40,6 +43,27 @@ def take(optimizers: Iterable[Any], limit: int | None = _MAX_TENSORS) -> Sample:
         if groups:
             rates.append([float(group.get("lr") or 0) for group in groups])
     return Sample(state=digests.take({str(index): tensor for index, tensor in enumerate(tensors)}, limit), rates=rates)
+
+
+def digest_of_history(optimizer: Any) -> str:
+    """Return a digest of the optimizer's state, or "" if that holds nothing that only updates could have produced.
+
+    Zeros and copies of the weights do not count. Neither do shapes, which depend on the number of ranks.
+    """
+    tensors = _state_tensors([optimizer])
+    moments = [tensor for tensor in tensors if tensor.ndim]
+    # Counters decide only if the moments cannot be read, since an empty step that creates the state counts too.
+    values = _sample_values(moments, _MAX_TENSORS) or _sample_values(tensors, None)
+    values.discard("0" * _HEX_DIGITS)
+    if values:
+        values -= _sample_values(live_objects.optimized_tensors([optimizer]).values(), None)
+    return hashlib.sha256("".join(sorted(values)).encode()).hexdigest()[:16] if values else ""
+
+
+def _sample_values(tensors: Iterable[Any], limit: int | None) -> set[str]:
+    digest = digests.take({str(index): tensor for index, tensor in enumerate(tensors)}, limit)
+    samples = "".join(entry.partition(":")[2] for entry in digest.values())
+    return {samples[start : start + _HEX_DIGITS] for start in range(0, len(samples), _HEX_DIGITS)}
 
 
 def _with_nested(optimizers: list[Any]) -> dict[str, Any]:

@@ -61,6 +61,8 @@ def format_origin(attempt: AttemptSummary, before: AttemptSummary | None = None)
         if resumed["step"] and attempt["first_step"] and not checks:  # it has trained on without a check
             checks = ", not checked"
         text = f", from step {resumed['step']} ({resumed['tier']}){checks}"
+    elif attempt["resumed_at_unknown_step"]:
+        text = ", after a resume at an unknown step"
 
     if sizes := attempt["global_batches"]:
         text += f", global batch {sizes[1]} instead of {sizes[0]}"

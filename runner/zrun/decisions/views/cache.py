@@ -8,6 +8,7 @@ from typing import cast
 
 from zrun.core.states import FaultClass
 from zrun.decisions.job.recovery.saved_work import has_lost_work
+from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.incidents import WallClock, incident_summary
@@ -105,6 +106,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
         "lost_work": has_lost_work(job, attempt),
         "resumed_from": resumed,
         "resumed_step": resumed["step"] if resumed else attempt.resumed_step,
+        "resumed_at_unknown_step": has_resumed_at_unknown_step(attempt),
         "resume_verified": attempt.resume_verified,
         "resume_checks": dict(attempt.resume_checks) if attempt.resumed_step else {},
         "global_batches": list(attempt.protection.global_batches) if attempt.protection is not None else [],

@@ -185,6 +185,8 @@ class AttemptSummary(TypedDict):
     resumed_from: ResumedFrom | None
     resumed_step: NotRequired[int | None]
     """0 for a start from the beginning, and null if zrun does not know where the script began."""
+    resumed_at_unknown_step: NotRequired[bool]
+    """It has loaded an earlier state, but zrun does not know of which step, and so counts its steps from 1."""
     resume_verified: NotRequired[bool | None]
     """Whether its weights then equalled those at the save, or null if they were not compared."""
     resume_checks: NotRequired[dict[str, bool]]

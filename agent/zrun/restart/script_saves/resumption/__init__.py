@@ -9,5 +9,5 @@ An unedited script does not tell zrun that it has resumed. zrun infers it from t
     shell.py      `Resumption`, which other code calls: it sends the events and carries out the actions
     evidence.py   looks up the facts for those events, in the ledger and on disk
 
-older_load.py notices a resume from an older checkpoint than the newest.
+older_load.py notices a resume from an older checkpoint than the newest, and initial_state.py one from an unknown file.
 """

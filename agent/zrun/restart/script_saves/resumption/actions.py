@@ -67,6 +67,11 @@ class ReportStartOver:
 
 
 @dataclass(frozen=True, slots=True)
+class ReportUnseenResume:
+    """Say that the script has resumed from a file that zrun does not know, and so from an unknown step."""
+
+
+@dataclass(frozen=True, slots=True)
 class Raise:
     """Raise `error` in the script."""
 
@@ -106,6 +111,7 @@ Command = (
     | AcceptReads
     | VerifyNow
     | ReportStartOver
+    | ReportUnseenResume
     | Raise
 )
 Question = AssessLaterLoad | PrepareDecision | FindIgnoredCheckpoint | SeekAnotherWay

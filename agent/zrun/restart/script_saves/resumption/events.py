@@ -83,6 +83,8 @@ class DecisionDue:
 
     occasion: DecisionPoint
     is_told_to_load: bool
+    has_loaded_optimizer: bool = False
+    """The optimizer has begun with a state, and with another one than in the first attempt."""
 
 
 @dataclass(frozen=True, slots=True)

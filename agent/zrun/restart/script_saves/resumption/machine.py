@@ -30,8 +30,9 @@ class ResumeMachine:
         self._unapplied_read: Resume | None = None
         """A checkpoint that the script has read, but whose weights it does not have yet."""
 
-        # No rule reads these two. They tell announcements/ whether the script's own way to resume has worked.
+        # No rule reads these three. They tell announcements/ whether the script's own way to resume has worked.
         self.has_started_over = False
+        self.has_resumed_unseen = False
         self.is_restored_by_zrun = False
 
     def handle(self, event: Event) -> list[Action]:
@@ -133,6 +134,10 @@ class ResumeMachine:
         self._move(Trigger.DECIDE)
         if self.state in LOADED:
             return [actions.StopWatching()]
+        if event.has_loaded_optimizer:
+            # The state stays NOT_RESUMED, so that the known checkpoints are preserved: they may be the newer ones.
+            self.has_resumed_unseen = True
+            return [actions.StopWatching(), actions.ReportUnseenResume()]
         # Nothing was loaded. If there was a checkpoint to load, the answer is `CheckpointIgnored`.
         return [actions.StopWatching(), actions.FindIgnoredCheckpoint(event.occasion)]
 

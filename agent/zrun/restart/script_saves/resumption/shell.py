@@ -9,6 +9,7 @@ has the script restarted in another way, such as with another value for its resu
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from zrun.core.diagnosis.risks import NOT_RESUMED, ResumeRiskError
 from zrun.formats.script_saves import history
@@ -19,6 +20,7 @@ from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.resumption import actions, events
 from zrun.restart.script_saves.resumption.events import DecisionPoint
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
+from zrun.restart.script_saves.resumption.initial_state import InitialState
 from zrun.restart.script_saves.resumption.machine import ResumeMachine
 from zrun.restart.script_saves.resumption.older_load import OlderLoad
 from zrun.restart.script_saves.resumption.states import LOADED, STEPPED, UNDECIDED, WARMING_UP
@@ -56,6 +58,7 @@ class Resumption:
         self._evidence = evidence
         """Looks up reads and saves in the ledger."""
         self._older_load = OlderLoad(rank, handover, evidence)
+        self._initial_state = InitialState(rank, ledger)
         self._output = output
         """Knows whether zrun has renamed the script's output folder."""
         self._training = training_of(rank)
@@ -73,6 +76,15 @@ class Resumption:
     @property
     def started_over(self) -> bool:
         return self._machine.has_started_over
+
+    @property
+    def has_resumed_unseen(self) -> bool:
+        """Whether only the optimizer's state shows a resume, as after a download. `has_resumed` is then false."""
+        return self._machine.has_resumed_unseen
+
+    @property
+    def awaits_optimizer(self) -> bool:
+        return self._initial_state.is_due
 
     @property
     def awaits_read(self) -> bool:
@@ -125,6 +137,11 @@ class Resumption:
         if is_recorded and not has_stepped:
             self._handle(events.LoadSeen())
 
+    def before_first_update(self, optimizer: Any) -> None:
+        self._initial_state.is_due = False
+        if self._machine.state in UNDECIDED and not self.has_resumed():
+            self._initial_state.examine(optimizer)
+
     def first_step(self) -> None:
         self._handle(events.FirstStepTaken(in_framework=self._training.source is StepSource.FRAMEWORK))
 
@@ -170,7 +187,8 @@ class Resumption:
 
     def _decide(self, occasion: DecisionPoint) -> None:
         self._learn_of_other_ranks()
-        self._handle(events.DecisionDue(occasion, self._evidence.is_told_to_load))
+        has_loaded_optimizer = self._machine.state not in LOADED and self._initial_state.was_loaded()
+        self._handle(events.DecisionDue(occasion, self._evidence.is_told_to_load, has_loaded_optimizer))
 
     # What the verifier asks
 
@@ -331,6 +349,8 @@ class Resumption:
 
             case actions.ReportStartOver(path, advice):
                 self._report_start_over(path, advice)
+            case actions.ReportUnseenResume():
+                self._report_unseen_resume()
             case actions.Raise(error):
                 raise error
 
@@ -339,6 +359,14 @@ class Resumption:
         step = self._evidence.newest_step_read()
         if step is not None:
             optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.has_taken_step)
+
+    def _report_unseen_resume(self) -> None:
+        # A framework reports the step that it has loaded.
+        if self._rank.rank == 0 and self._training.source is not StepSource.FRAMEWORK:
+            self._rank.say(
+                "the optimizer began with a loaded state, so the script has resumed, but from no file that zrun saw it "
+                "save. The resume's step is unknown and unchecked, and zrun counts this attempt's steps from 1"
+            )
 
     def _report_start_over(self, path: Path | str, advice: str) -> None:
         self.checkpoints.clear()

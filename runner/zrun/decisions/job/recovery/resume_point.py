@@ -20,12 +20,21 @@ from zrun.core.diagnosis.risks import CHECKPOINT_DESTROYED
 from zrun.core.resume_advice import advise_on_older_load, advise_on_unused_save
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.decisions.job.recovery.outside_ranks import has_outside_ranks
-from zrun.decisions.job.recovery.script_saves import Use, has_loaded_since, use_of_script_save
+from zrun.decisions.job.recovery.script_saves import (
+    Use,
+    has_loaded_since,
+    has_resumed_at_unknown_step,
+    use_of_script_save,
+)
 from zrun.decisions.job.state import Job
 from zrun.decisions.policy import Policy
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Protection
 
+_UNSEEN_SAVES: Final = frozenset({Obstacle.NO_KNOWN_WAY, Obstacle.NO_CHECKPOINT, Obstacle.NO_OPTIMIZER})
+"""The obstacles that only say what zrun has not seen."""
+_OWN_RESUME_ADVICE: Final = "If the script can resume by itself, make its command do so, or pass --restart-args."
+_RESTART_ARGS_ADVICE: Final = "Once the script has saved with torch.save, a restart gets restart.args, and may resume."
 _SESSION_ADVICE: Final = "With a Session or a save adapter in the script, zrun can save the training."
 _NOT_IN_STATE: Final = {
     "state-not-saved": "some attributes",
@@ -201,11 +210,14 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
         obstacle = Obstacle.DESTROYED
     elif protection.loop == "no-optimizer":
         obstacle = Obstacle.NO_OPTIMIZER
-        advice = "If the script can resume by itself, make its command do so."
+        advice = _RESTART_ARGS_ADVICE if spec.restart.args else _OWN_RESUME_ADVICE
     else:
         obstacle = Obstacle.NO_CHECKPOINT
         # A user who has set `restart.args` expects the script to save, and needs no Session.
         advice = _SESSION_ADVICE if is_plain and not spec.restart.args else ""
+
+    if obstacle in _UNSEEN_SAVES and any(map(has_resumed_at_unknown_step, job.attempts)):
+        advice = "However, the script has resumed before in a way that zrun cannot follow, and may do so again."
 
     path = save.path if save else ""
     return ResumePoint(ResumeKind.START, path=path, obstacle=obstacle, advice=advice, origin=job.script_origin)

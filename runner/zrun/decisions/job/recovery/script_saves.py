@@ -56,6 +56,12 @@ def has_loaded_since(attempt: AttemptRecord, event: ScriptSaved) -> bool:
     return bool(attempt.resumed_step) and not is_from_zrun and attempt.number > event.attempt
 
 
+def has_resumed_at_unknown_step(attempt: AttemptRecord) -> bool:
+    """Whether the attempt has loaded an earlier state whose step zrun does not know, as from a download."""
+    has_loaded = attempt.protection is not None and bool(attempt.protection.has_loaded)
+    return has_loaded and attempt.resumed_step is None and attempt.restored is None
+
+
 def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     """Record a save that the script has finished, and release a signal that was held back for it."""
     job = context.job
