@@ -2,6 +2,7 @@
 
 import threading
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -112,3 +113,21 @@ def test_the_shown_loss_does_not_depend_on_which_rank_reports_first(paths, order
         report(paths, rank, 1, loss=losses[rank])
         log.poll()
     assert str(log.take_chart_data().loss.value) == expected
+
+
+def test_the_file_stays_open_until_the_reports_pause(paths, monkeypatch):
+    def is_open():
+        storage.finish()
+        return paths.folder.node_metrics("a") in [link.resolve() for link in Path("/proc/self/fd").iterdir()]
+
+    storage = StorageThread()
+    log = open_log(paths, storage=storage)
+    monkeypatch.setattr("zrun.agent.logs.metrics.CLOSE_AFTER_S", 3600)
+    report(paths, 0, 1)
+    log.poll()
+    assert is_open()
+    assert stored(paths) == [(1, 0, 1)]
+    monkeypatch.setattr("zrun.agent.logs.metrics.CLOSE_AFTER_S", 0)
+    log.poll()
+    assert not is_open()
+    storage.close()

@@ -1,5 +1,6 @@
 """The journal lease admits one coordinator at a time, even after a crash."""
 
+import queue
 import sqlite3
 import subprocess
 import sys
@@ -72,3 +73,20 @@ def test_a_journal_under_a_lease_file_has_no_wal_and_is_read_by_the_next_coordin
         assert path.with_name("journal.db.lease").exists()
         opened.close()
     assert sqlite3.connect(path).execute("pragma journal_mode").fetchone() == ("delete",)
+
+
+def test_a_renewal_opens_the_file_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    texts = queue.SimpleQueue()
+    open_path = Path.open
+
+    def note_open(path, *args, **kwargs):
+        if path.name == "lease":
+            with open_path(path) as file:
+                texts.put(file.read())
+        return open_path(path, *args, **kwargs)
+
+    monkeypatch.setattr(Path, "open", note_open)
+    lease = LeaseFile(tmp_path / "lease", lambda: None, lease_s=0.05)
+    counts = [texts.get(timeout=60).split()[-1] for _ in range(3)]
+    lease.release()
+    assert counts == ["0", "1", "2"]

@@ -10,7 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zrun.core.host.private_files import make_folder, open_append, open_plain
+from zrun.agent.logs.appender import Appender
+from zrun.core.host.private_files import make_folder, open_plain
 from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.batches.records import KEPT_SEGMENTS, list_segments, segment_path
 
@@ -30,6 +31,8 @@ class BatchRecords:
         self._storage = storage
         self._copied_bytes: dict[tuple[int, int], int] = {}
         """The bytes copied so far, by rank and segment number."""
+        self._appenders: dict[tuple[int, int], Appender] = {}
+        """The copies to which the last round has appended, which are still open."""
         self._due_at = time.monotonic() + COPY_EVERY_S
 
     def poll(self) -> None:
@@ -43,26 +46,39 @@ class BatchRecords:
         Pass `remove` once the ranks have ended, to delete their node-local segments.
         """
         if self._storage is None:
-            self._copy_all_segments(remove=remove)
+            self._copy_and_close(remove=remove)
         else:
             with suppress(OSError):
-                self._storage.post(lambda: self._copy_all_segments(remove=remove))
+                self._storage.post(lambda: self._copy_and_close(remove=remove))
+
+    def _copy_and_close(self, *, remove: bool) -> None:
+        self._copy_all_segments(remove=remove)
+        while self._appenders:
+            self._appenders.popitem()[1].close()
 
     def _copy_all_segments(self, *, remove: bool = False) -> None:
+        copied_before = dict(self._copied_bytes)
         for segment in list_segments(self._source):
             with suppress(OSError):  # no warning here, since the writer of the ranks' logs reports a full disk
                 self._copy_segment(*segment)
                 if remove:
                     segment_path(self._source, *segment).unlink()
 
+        for segment in list(self._appenders):
+            if self._copied_bytes.get(segment) in (None, copied_before.get(segment)):
+                self._appenders.pop(segment).close()
+
     def _copy_segment(self, rank: int, number: int) -> None:
         with os.fdopen(open_plain(segment_path(self._source, rank, number)), "rb") as source:
             if os.fstat(source.fileno()).st_size == self._copied_bytes.get((rank, number)):
                 return
-            make_folder(self._target)
-            with os.fdopen(open_append(segment_path(self._target, rank, number)), "ab") as target:
-                source.seek(os.fstat(target.fileno()).st_size)
-                target.write(source.read())
+            target = self._appenders.setdefault((rank, number), Appender(segment_path(self._target, rank, number)))
+            try:
+                source.seek(target.open())
+            except FileNotFoundError:
+                make_folder(self._target)
+                source.seek(target.open())
+            target.append(source.read())
             self._copied_bytes[rank, number] = source.tell()
 
         # Keep only this rank's newest KEPT_SEGMENTS copies.

@@ -173,6 +173,7 @@ class AttemptLogs:
         return alerts, dropped
 
     def close(self) -> None:
+        self.metrics.close_file()
         for spools in self._spools.values():
             for spool in spools:
                 spool.close()

@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from zrun.agent.launch.torchrun import AttemptPaths
+from zrun.agent.logs.appender import Appender
 from zrun.agent.logs.spool import HOLE, punch
-from zrun.core.host.private_files import append_lines, make_folder, write_text
+from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
 from zrun.core.strings.redact import Redactor
 from zrun.formats.metrics.losses import loss_priority
@@ -25,6 +26,8 @@ from zrun.formats.metrics.records import Record, to_number
 from zrun.wire.metrics import MAX_NAME_LENGTH, ChartData, LastLoss
 
 WRITE_EVERY_S: Final = 1.0
+CLOSE_AFTER_S: Final = 3.0
+"""The node's file is closed after this long without an append."""
 BLOCK: Final = 1 << 16
 """Bytes that a poll reads per rank, unless one line is longer."""
 MAX_WAITING: Final = 8 << 20
@@ -96,6 +99,8 @@ class MetricLog:
         self._job = paths.job
         self._attempt = paths.attempt
         self._file = paths.folder.node_metrics(paths.node)
+        self._appender = Appender(self._file)
+        self._is_close_due = False
         self._cap_bytes = cap_bytes
         self._warn = warn
         self._redactor = redactor
@@ -126,6 +131,8 @@ class MetricLog:
         self._finish_write()
         if time.monotonic() >= self._written_at + WRITE_EVERY_S:
             self._write(wait=False)
+        if time.monotonic() >= self._written_at + CLOSE_AFTER_S:
+            self.close_file()
 
     def drain(self) -> None:
         """Read and store everything, unless the storage stalls or fails."""
@@ -139,6 +146,16 @@ class MetricLog:
         while self._write(wait=True):
             while self._read_spools():
                 pass
+        self.close_file()
+
+    def close_file(self) -> None:
+        """Close the node's file after any queued append. The next append opens it again."""
+        if self._storage is None:
+            self._appender.close()
+        elif self._is_close_due:
+            with contextlib.suppress(StorageStalledError):
+                self._storage.start(self._appender.close)
+                self._is_close_due = False
 
     def remove_drained(self) -> None:
         """Delete the spools of a finished attempt if all is stored. Otherwise they remain for the next agent."""
@@ -211,7 +228,8 @@ class MetricLog:
             return False
 
         self._written_at = time.monotonic()
-        work = partial(_append, self._file, bytes(self._waiting))
+        self._is_close_due = True
+        work = partial(_append, self._appender, self._file, bytes(self._waiting))
         try:
             if self._storage is None:
                 future: Future[int] = Future()
@@ -254,13 +272,13 @@ class MetricLog:
             self._warn(text)
 
 
-def _append(path: Path, lines: bytes) -> int:
+def _append(appender: Appender, path: Path, lines: bytes) -> int:
     """Append the lines, and return the file's new size. Runs on the storage thread. Raises OSError."""
     try:
-        return append_lines(path, lines)
+        return appender.append_lines(lines)
     except FileNotFoundError:
         # The folder is missing. `path` is PROJECT/RUNS/JOB/metrics/NODE.jsonl, so this raises if the user has deleted
         # the whole project, which must not be created again.
         path.parent.parent.parent.parent.stat()
         make_folder(path.parent)
-        return append_lines(path, lines)
+        return appender.append_lines(lines)

@@ -19,6 +19,7 @@ from typing import Final
 LEASE_S: Final = 15.0
 BEATS: Final = 5
 """Renewals per lease period."""
+_MAX_BYTES: Final = 512
 
 
 class LeaseFile:
@@ -107,10 +108,14 @@ class LeaseFile:
         count = 0
         while not self._released.wait(self._beat_s):
             count += 1
-            try:
-                if not self.confirm():
+            with contextlib.suppress(OSError):  # the server is unreachable for contenders too
+                if not self._try_to_renew(count) and not self.confirm():
                     return
-            except OSError:
-                continue  # the server is unreachable for contenders too
-            with contextlib.suppress(OSError), self._path.open("r+") as file:
-                file.write(f"{self._owner_id} {count}\n")
+
+    def _try_to_renew(self, count: int) -> bool:
+        """Check and rewrite the file with one open. Return False if it is another's, or cannot be written."""
+        with contextlib.suppress(OSError), self._path.open("r+b", buffering=0) as file:
+            if file.read(_MAX_BYTES).startswith(self._owner_id.encode()):
+                os.pwrite(file.fileno(), f"{self._owner_id} {count}\n".encode(), 0)
+                return True
+        return False
