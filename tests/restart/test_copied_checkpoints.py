@@ -95,6 +95,16 @@ def test_another_trainings_checkpoint_is_told_apart_by_its_weights(restart, chan
     assert resumed() == "5"
 
 
+def test_a_folder_without_a_last_file_may_have_another_size_on_the_new_disk(restart, monkeypatch):
+    monkeypatch.setitem(globals(), "FOLDERS", FOLDERS._replace(last_file=""))
+    save("10")
+    folder = OUT / "10"
+    for number in range(100):
+        (folder / f"{number:0100}").touch()
+    restart(2)
+    assert resumed() == "10"
+
+
 @pytest.mark.parametrize(("change_time", "expected"), [(tar, "10"), (cp, None)])
 def test_a_record_without_a_digest_needs_the_same_second(restart, change_time, expected):
     save("10")

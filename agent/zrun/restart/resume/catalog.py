@@ -80,10 +80,10 @@ class Catalog:
             return False
         if stamp == saved["stamp"]:
             return True
-        size, present_ns = stamp
-        recorded_size, recorded_ns = saved["stamp"]
+        _, present_ns = stamp
+        _, recorded_ns = saved["stamp"]
         with extra_saves_of(self._rank).pause_file_tracking():
-            return size == recorded_size and reads.read_or_fail_attempt(
+            return self._has_size_of(saved, stamp) and reads.read_or_fail_attempt(
                 path, lambda: is_copy(Path(path), saved.get("digest"), recorded_ns, present_ns)
             )
 
@@ -95,8 +95,14 @@ class Catalog:
         stamp = self.stamp_for_resume(saving["path"])
         if stamp is None or saving["stamp"] is None:
             return stamp is not None
-        size, earlier_ns = saving["stamp"]
-        return stamp not in ([size, earlier_ns], [size, without_fraction(earlier_ns)])
+        _, present_ns = stamp
+        _, earlier_ns = saving["stamp"]
+        return present_ns not in (earlier_ns, without_fraction(earlier_ns)) or not self._has_size_of(saving, stamp)
+
+    def _has_size_of(self, entry: Entry, stamp: Stamp) -> bool:
+        """A sharded checkpoint of Lightning has the stamp of its folder, whose size depends on the file system."""
+        stamped = Path(entry["path"], self.format.last_file)
+        return stamp[0] == entry["stamp"][0] or reads.read_or_fail_attempt(stamped, lambda: reads.is_folder(stamped))
 
     def add(self, path: Path, fields: dict[str, Any], *, ended_at: float) -> None:
         """Enter the newest save, with the `fields` of its entry and the monotonic time of its end."""
