@@ -1,6 +1,5 @@
 """A release's lists of a job's files still tell those files from changed ones."""
 
-import os
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -34,9 +33,8 @@ def read_extra_saves(folder):
 def test_an_extra_save_may_be_deleted_only_while_it_has_the_listed_files(archive, tmp_path):
     runs.unpack(archive, tmp_path)
     saves, entry = read_extra_saves(tmp_path)
-    for name, facts in entry["files"].items():
-        if facts:  # an archive rounds the times
-            os.utime(Path(entry["path"], name), ns=(facts[1], facts[1]))
+    largest_file, _, recorded_ns = entry["stamp"]
+    assert Path(entry["path"], largest_file).stat().st_mtime_ns != recorded_ns, "an archive rounds the times"
     assert saves.find_reason_to_keep(entry["path"]) == ""
     Path(entry["path"], "notes.txt").touch()
     assert "notes.txt" in saves.find_reason_to_keep(entry["path"])
