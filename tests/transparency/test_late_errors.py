@@ -5,6 +5,7 @@ and succeed.
 """
 
 import re
+import socket
 from dataclasses import dataclass
 
 import pytest
@@ -76,3 +77,21 @@ def test_an_error_after_the_training_does_not_repeat_it(sides, case):
         assert "KeyError: 'test_error'" in verdict["reason"]
         command = re.search(r"`(zrun --resume=.*?)`", console)[1]
         assert zrun.run(f"OMP_NUM_THREADS=1 {command}")[0] == 0
+
+
+@pytest.mark.long
+@pytest.mark.cold
+@pytest.mark.timeout(900)
+def test_two_nodes_put_back_the_files_that_both_have_replaced(sides):
+    """Two commands in one folder stand for two machines."""
+    for side in sides:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            nodes = f"--nnodes 2 --node-rank $node --master-addr 127.0.0.1 --master-port {server.getsockname()[1]}"
+        command = f"OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=lo [torchrun|zrun] {nodes} late_error.py bug"
+        _, output, errors = side.run(f"for node in 0 1; do {command} & done; wait")
+        console = " ".join((output + errors).decode().split())
+
+    bare, zrun = sides
+    print(console)
+    assert "zrun has put back what the restart had replaced or deleted: epochs-0.csv, epochs-1.csv, status" in console
+    assert read_results(zrun) == read_results(bare)

@@ -212,6 +212,8 @@ class JobOrder(msgspec.Struct, frozen=True):
     """With `ending`: write the newest snapshot to disk without waiting for the ranks to save or to exit."""
     blocks: BlockStatus | None = None
     """With `ending`: what all nodes report of the script's cleanup, if anything, and unless the stop is immediate."""
+    undo: bool = False
+    """With `ending` or `release`: once the ranks have gone, put back the files that they have replaced or deleted."""
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""

@@ -81,6 +81,17 @@ def test_the_verdict_has_the_scripts_error_and_a_resume_starts_over():
     assert (plan.attempt, plan.late_error) == (3, None)
 
 
+@pytest.mark.parametrize(
+    ("code", "is_undone"), [("training-repeated", True), ("edited-training", True), ("weights-not-restored", False)]
+)
+def test_only_a_restart_that_is_ended_for_damage_is_undone(code, is_undone):
+    play = goes_on(restart_after(BUG), 2).given(RiskReported(2, ResumeRisk(code, "it would do damage")))
+    order = play.job.nodes["a"].order
+    assert (order.ending is not None, order.undo) == (True, is_undone)
+    order = play.given(heard("a", "idle", 2), After(5.0)).job.nodes["a"].order
+    assert (order.release, order.undo) == (True, is_undone)
+
+
 @pytest.mark.parametrize("command", ["restart", "relaunched"])
 def test_a_requested_attempt_may_start_over(command):
     play = goes_on(restart_after(BUG), 2).given(asks(command))

@@ -10,6 +10,8 @@ from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.formats.script_saves.restart_undo import undo_restart
 from zrun.restart.verify import results
 from zrun.watch.errors import report
 
@@ -64,6 +66,7 @@ def test_a_restart_that_loads_nothing_is_ended_and_the_files_are_put_back(begin)
     shutil.rmtree("out")
     with pytest.raises(ResumeRiskError, match=r"weights of step 30 in \S+/out/model.pt"):
         second.train(30)
+    undo_restart(Ledger(Path("run/node-0").absolute(), 2, 0), are_all_gone=True)
     assert Path("out/model.pt").read_bytes() == weights
 
 

@@ -34,6 +34,7 @@ out = Path(OUT, time.strftime("%Y%m%d-%H%M%S") if args.dated else "")
 if args.random_folder:
     out /= os.urandom(8).hex()
 out.mkdir(parents=True, exist_ok=True)
+(out / "settings.txt").write_text(f"{SLOPE} {RATE}")
 
 
 def evaluate():

@@ -51,6 +51,7 @@ points = torch.randn(160, 8)
 if args.clears:
     shutil.rmtree("out", ignore_errors=True)
 Path("out").mkdir(exist_ok=True)
+Path("out/status").write_text("untrained")
 if args.finds_weights and Path("out/model.pt").exists():
     network.load_state_dict(torch.load("out/model.pt"))
 if getattr(args, "resume", None):
@@ -86,6 +87,7 @@ with Path(f"out/epochs-{RANK}.csv").open("w") as epochs:
     except KeyError:
         save()
         raise
+Path("out/status").write_text("trained")
 if dist.is_initialized():
     dist.barrier()
 

@@ -27,6 +27,7 @@ from zrun.agent.host.hardware import HardwareMonitor
 from zrun.agent.job import added_ranks, diagnostics
 from zrun.agent.job.context import Job
 from zrun.agent.job.launch import Launcher
+from zrun.agent.job.restart_undo import RestartUndo
 from zrun.agent.job.shim import ShimLink
 from zrun.agent.job.snapshot_writer import SnapshotWriter
 from zrun.agent.reporting import build_job_report, total_steps, urgent_fields
@@ -86,6 +87,7 @@ class JobRunner(Job):
         self._request_report = changed
         self._launcher = Launcher(self, gpus, hardware)
         self.snapshot_writer = SnapshotWriter(self)
+        self._restart_undo = RestartUndo(self, changed)
         self._shim_link = ShimLink(self, self._launcher, self.snapshot_writer, beats, starter)
         self.machine = NodeMachine(config.job, node, self._spec_event(), has_gpus=hardware.gpu_monitor is not None)
 
@@ -150,6 +152,7 @@ class JobRunner(Job):
         finally:
             self._feeding = False
 
+        self._restart_undo.start_if_ordered()
         if self.attempt is not None:
             # A process group that the script has started, as with mp.spawn, is reported in place of the script.
             group = self.machine.state.record.reported_group
@@ -164,6 +167,7 @@ class JobRunner(Job):
         attempt = self._current_attempt()
         state = self.machine.state
         self.storage.poll()
+        self._restart_undo.poll()
 
         if attempt is not None and state.doing != Doing.IDLE:
             self._poll_attempt(attempt)
@@ -257,6 +261,9 @@ class JobRunner(Job):
             mirrored_step=self.mirrored_step,
         )
 
+        if self._restart_undo.is_running:  # the job is not over until its files are back
+            report = msgspec.structs.replace(report, doing=Doing.STOPPING)
+
         if not self.redactor.active:
             return report
         hide = self.redactor.value
@@ -280,6 +287,7 @@ class JobRunner(Job):
             task.cancel()
         await self._shim_link.close()
         await self.storage.caught_up()
+        self._restart_undo.poll()
         self._launcher.close_attempt()
         self.read_left_over()  # output of earlier attempts that has not reached the logs yet
         await self.storage.close()

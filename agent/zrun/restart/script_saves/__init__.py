@@ -14,6 +14,8 @@ the files that the ranks write between two steps.
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
     extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py
     foreign_files.py            keeps a restart with edited files from replacing another training's model
+    original_keeper.py          keeps the files that a restart destroys, for as long as zrun may have to end it
+    other_weights.py            preserves the first checkpoint from which a resume has got other weights
     overwrites.py               warns of a save in place, and reports a file that a fault has destroyed in one
     repeated_training.py        ends a restart that would train again after an error in the script's last lines
     rescue_saves.py             keeps the checkpoint that a save in the script's cleanup replaces

@@ -111,15 +111,19 @@ _ENTRY_OPERATIONS: Final = {
 """The audit events that act on one directory entry."""
 
 
-def event_of(name: str, args: tuple[Any, ...]) -> FileEvent | None:
-    """Translate a Python audit event. Return None if it is of no interest, or its operation is bound to fail."""
+def event_of(name: str, args: tuple[Any, ...], *, with_code: bool = False) -> FileEvent | None:
+    """Translate a Python audit event. Return None if it is of no interest, or its operation is bound to fail.
+
+    The opening of a Python file, as in an import, is of interest only `with_code`.
+    """
     # `os.listdir()` without an argument reports None. The number of a descriptor is ignored.
     file = "." if args[0] is None else args[0]
     if not isinstance(file, str | bytes | os.PathLike):
         return None
     if name == "open":
+        is_code = os.fsdecode(file).endswith((".py", ".pyc"))
         # The arguments of this event are the path, the mode and the flags.
-        return _opening(os.fsdecode(file), args[2])
+        return _opening(os.fsdecode(file), args[2]) if with_code or not is_code else None
     if name in {"os.listdir", "os.scandir"}:
         return FileEvent(Operation.LIST, os.fsdecode(file))
     if name == "os.rename":
@@ -137,8 +141,6 @@ def _renaming(source: Path | None, target: Path | None) -> FileEvent | None:
 
 
 def _opening(name: str, flags: int) -> FileEvent | None:
-    if name.endswith((".py", ".pyc")):  # code, as in an import
-        return None
     # Without the flags of the modes "w" and "x", the file keeps its content.
     if not flags & (os.O_TRUNC | os.O_EXCL):
         return FileEvent(Operation.EXTEND if flags & os.O_WRONLY else Operation.READ, name, flags)

@@ -28,8 +28,12 @@ from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
 from zrun.restart.script_saves.foreign_files import ForeignFiles
+from zrun.restart.script_saves.original_keeper import OriginalKeeper
+from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.resume import Reload
+from zrun.restart.verify.verification import verifier_of
 from zrun.watch.errors import failed_writes
 from zrun.watch.errors.report import exit_code_of
 from zrun.watch.rank.context import RankContext
@@ -41,6 +45,8 @@ _SESSION_UNWATCHED: Final = (
     "Remove the spawn, and pass --nproc-per-node to zrun"
 )
 _installed: list[Tracker] = []
+_keepers: list[OriginalKeeper] = []
+"""Holds the tracker's keeper of originals, in an automatic restart."""
 
 
 def current() -> Tracker | None:
@@ -84,6 +90,8 @@ def _install(patches: Patches, rank: RankContext) -> None:
     training_of(rank).update_listeners.append(tracker.before_update)
     rank.pollers.extend((tracker.recorder.open_save.poll, tracker.open_outputs.poll))
 
+    _protect_earlier_files(rank, tracker)
+
     # An extra save must hide zrun's own file operations from the tracker, and listen to those of the script.
     extras = extra_saves_of(rank)
     extras.pause_file_tracking = tracker.paused
@@ -99,6 +107,22 @@ def _install(patches: Patches, rank: RankContext) -> None:
         with Guard("the search for a destroyed checkpoint", rank.warn):
             tracker.drop_destroyed_files()
     patches.on_audit_events(_audit)
+
+
+def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
+    """Add the listeners that only a restart needs. They follow those that may refuse an operation or keep a save."""
+    _keepers.clear()
+    if rank.settings.late_error or edits_of(rank).is_automatic_restart:
+        keeper = OriginalKeeper(tracker)
+        _keepers.append(keeper)
+        tracker.listeners.append(keeper.on_event)
+        tracker.ledger.listeners.append(keeper.on_ledger_entry)
+        rank.step_listeners.append(keeper.step_counted)
+        rank.pollers.append(keeper.poll)
+    if tracker.entries:
+        other_weights = OtherWeights(tracker)
+        verifier_of(rank).preserve_differing_saves(other_weights.preserve)
+        tracker.listeners.append(other_weights.on_event)
 
 
 def _remember_write(event: FileEvent) -> None:
@@ -134,8 +158,20 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
         with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
             if (event := event_of(name, args)) is not None:
                 tracker.report(event)
+                return
     elif name == "os.rename" or (name == "open" and args[2] & os.O_TRUNC):
         report_under_session(partial(event_of, name, args))
+    if _keepers and _keepers[0].is_active:
+        _report_to_keeper(partial(event_of, name, args, with_code=True))
+
+
+def _report_to_keeper(describe: Callable[[], FileEvent | None]) -> None:
+    """Pass on what the tracker ignores: a Session's operations, and writes to Python files, such as saved settings."""
+    tracker = _installed[0]
+    if not (tracker.is_paused or tracker.guard.disabled or tracker.rank.is_forked_child):
+        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
+            if (event := describe()) is not None:
+                _keepers[0].on_event(event)
 
 
 def report_under_session(describe: Callable[[], FileEvent | None]) -> None:
@@ -147,6 +183,8 @@ def report_under_session(describe: Callable[[], FileEvent | None]) -> None:
         with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
             if (event := describe()) is not None:
                 tracker.rank.part(ForeignFiles).on_event(event)
+        if _keepers and _keepers[0].is_active:
+            _report_to_keeper(describe)
 
 
 # What other code tells or asks the tracker
@@ -186,6 +224,8 @@ def refusal(error: BaseException | None) -> BaseException | None:
         with tracker.guard, tracker.paused():
             if replacement_error := _judge_end(tracker, error):
                 return replacement_error.with_traceback(None if error is None else error.__traceback__)
+    for keeper in _keepers:
+        keeper.script_ended(has_failed=error is not None and bool(exit_code_of(error)))
     return None
 
 

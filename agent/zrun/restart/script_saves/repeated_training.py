@@ -1,12 +1,12 @@
 """Ends a restart that starts over, although the script had saved its weights just before its own error.
 
-The coordinator says whether the restart follows such an error; see decisions/job/recovery/late_errors.py.
+The coordinator says whether the restart follows such an error; see decisions/job/recovery/late_errors.py. The agent
+then puts back the files that original_keeper.py has kept.
 """
 
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -53,11 +53,7 @@ def end_if_repeated(rank: RankContext, earlier_entries: Sequence[Entry], backup_
     if not files or not all(file_types.is_complete(backups.get(path, path)) for path in files):
         return
 
-    for path, backup in tuple(backups.items()):
-        with suppress(OSError):  # the file stays preserved, as a warning has said
-            kept_files.copy_back(backup, path, backup.stat().st_size)
-            del backups[path]
-    place = os.path.commonpath([backups.get(path, path) for path in files])
+    place = os.path.commonpath(files)
     what = (
         f"the script had saved its weights of step {save_id.step} in {place}, and a restart does not load them, but "
         "would train from step 1 again"
@@ -75,7 +71,7 @@ def _may_hold_weights(save: Save, path: Path) -> bool:
 
 
 def _find_backups(entries: Sequence[Entry], backup_dir: Path) -> dict[Path, Path]:
-    """Return where zrun has preserved the saves and logs that the restarted script has deleted or replaced."""
+    """Return where zrun has preserved the files that the restarted script has deleted or replaced."""
     places = {
         path: backup_dir / kept_files.name_in(file.attempt, path, Path.cwd())
         for path, file in history.existing_saved_files(entries).items()

@@ -7,6 +7,7 @@ If zrun has caused the resume, weights that differ are repaired where possible, 
 difference is reported as a risk. What cannot be compared counts neither as equal nor as different.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from zrun.core.guard import Guard
@@ -33,6 +34,8 @@ class CheckpointCheck:
     """The steps of the check, in their order: `best_match`, `repair`, `report_weights` and `report_optimizers`."""
 
     def __init__(self, rank: RankContext, weights: Weights) -> None:
+        self.preserve: Callable[[SaveId], str] | None = None
+        """Keeps a save from being pruned, and returns a clause that says where it is, if any."""
         self._rank = rank
         self._weights = weights
         self._repair_guard = Guard("the repair of resumed weights", rank.warn)
@@ -84,7 +87,7 @@ class CheckpointCheck:
 
     def report_weights(self, resume: Resume, match: Match) -> None:
         """Report how the weights compare, and end the job if they differ after a resume that zrun has started."""
-        _, reference, comparison = match
+        save, reference, comparison = match
         # A repair that has raised may have left some tensors wrong, so no difference is excused after it.
         has_repair_failed = self._repair_guard.disabled
         if comparison.equal and reference.rank != self._rank.rank and not has_repair_failed:
@@ -104,6 +107,8 @@ class CheckpointCheck:
             hint = "The script changed them after the save. If it swaps in averaged weights, save the trained ones too."
         if resume.is_caused_by_zrun:
             fail_resume(self._rank, what, hint)
+        if self.preserve is not None and (whereabouts := self.preserve(save)):
+            what += f"; {whereabouts}"
         report_all(self._rank, [FoundRisk(Risk.WEIGHTS_DIFFER, what, hint)])
 
     def report_optimizers(self, reference: Reference) -> None:

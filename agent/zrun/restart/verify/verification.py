@@ -107,6 +107,10 @@ class Verifier:
         self._pause_file_tracking = paused
         self._step_checks.pause_file_tracking = paused
 
+    def preserve_differing_saves(self, preserve: Callable[[SaveId], str]) -> None:
+        """Have `preserve` called with a save from which the script has got other weights, and is going to train on."""
+        self._checkpoint_check.preserve = preserve
+
     # The start and the end of a framework's loop
 
     def use_model(self, model: Any) -> None:

@@ -8,7 +8,14 @@ from zrun.cli.output.console import escape_control_characters, one_line
 from zrun.cli.output.incident_text import headline
 from zrun.cli.output.verdict_rows import LABEL_WIDTH, row, wrapped
 from zrun.core.batches.bad_samples import batches_among, samples_among
-from zrun.core.diagnosis.risks import CHECKPOINT_DESTROYED, NOT_RESUMED, OLDER_CHECKPOINT, TRAINING_FAULTS
+from zrun.core.diagnosis.risks import (
+    CHECKPOINT_DESTROYED,
+    NOT_PUT_BACK,
+    NOT_RESUMED,
+    OLDER_CHECKPOINT,
+    TRAINING_FAULTS,
+    WEIGHTS_DIFFER,
+)
 from zrun.core.states import FINAL
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.account import is_notable, name_skipped
@@ -17,16 +24,33 @@ from zrun.decisions.views.schema import AttemptSummary, BadLossStatus, JobVerdic
 _LOSSES: Final = frozenset({CHECKPOINT_DESTROYED, OLDER_CHECKPOINT})
 """The risks which say that saved work has been lost already."""
 _MAX_TRAINING_FAULTS: Final = 2
+_MAX_CHANGED_FILES: Final = 4
+"""One finding for each reason why zrun has not put a file back."""
 
 
 def format_warnings(status: JobVerdict) -> list[str]:
     return [
+        *_format_other_weights(status),
+        *_format_changed_files(status),
         *_format_repeated_appends(status),
         *_format_skipped_data(status),
         *_format_pauses(status),
         *_format_bad_loss(status),
         *_format_risks(status),
     ]
+
+
+def _format_other_weights(status: JobVerdict) -> list[str]:
+    """Name the first resume with other weights, unless the job's reason begins with it, as after a success."""
+    risk = next((risk for risk in status["resume_risks"] if risk["code"] == WEIGHTS_DIFFER), None)
+    if risk is None or risk["what"] in status["reason"]:
+        return []
+    return wrapped(f"  {'differs':<{LABEL_WIDTH}}", risk["what"])
+
+
+def _format_changed_files(status: JobVerdict) -> list[str]:
+    findings = [risk["what"] for risk in status["resume_risks"] if risk["code"] == NOT_PUT_BACK]
+    return [line for text in findings[-_MAX_CHANGED_FILES:] for line in wrapped(f"  {'files':<{LABEL_WIDTH}}", text)]
 
 
 def _format_repeated_appends(status: JobVerdict) -> list[str]:
@@ -93,7 +117,7 @@ def _format_risks(status: JobVerdict) -> list[str]:
     risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
     lines = [row("training", f"may be wrong: {risk['what']}") for risk in training_faults[:_MAX_TRAINING_FAULTS]]
     lines.extend(row("lost", risk["what"]) for risk in risks if risk["code"] in _LOSSES)
-    risks = [risk for risk in risks if risk["code"] not in _LOSSES]
+    risks = [risk for risk in risks if risk["code"] not in _LOSSES | {WEIGHTS_DIFFER, NOT_PUT_BACK}]
     if lost := [attempt for attempt in status["attempts"] if attempt["lost_work"]]:
         lines.append(row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]  # the row above has said that

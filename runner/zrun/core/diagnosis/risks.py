@@ -20,6 +20,14 @@ TRAINING_REPEATED: Final = "training-repeated"
 """Always ends the job: a restart starts over, although the script had saved its weights just before its own error."""
 EDITED_TRAINING: Final = "edited-training"
 """Always ends the job: an automatic restart runs edited files, and has turned out to be another training."""
+DAMAGING_RESTART: Final = frozenset({TRAINING_REPEATED, EDITED_TRAINING})
+"""When zrun ends a restart for one of these, it puts back the files that the restart has replaced or deleted."""
+PUT_BACK: Final = "files-put-back"
+"""Names the files that an agent has then put back. It is no risk of its own, but extends the one that ends the job."""
+NOT_PUT_BACK: Final = "files-not-put-back"
+"""zrun has ended such a restart, and some files are not as they were before it."""
+WEIGHTS_DIFFER: Final = "weights-differ"
+"""The script has resumed by itself, and trains on with other weights than it had trained."""
 NOT_RESUMED: Final = "checkpoint-not-resumed"
 """A restart trains without the checkpoint that it should have continued from."""
 OLDER_CHECKPOINT: Final = "checkpoint-not-newest"
@@ -38,7 +46,7 @@ TRAINING_FAULTS: Final = frozenset({"replicas-diverged", "data-differs-across-ra
 """These say that the training itself is wrong, whether or not it ever resumes."""
 _NOT_IN_SESSION: Final = frozenset({"variable-not-saved", "counter-not-restored", "backward-loss-differs"})
 """These are inferred from what a script has not given to its Session."""
-ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS}
+ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS, NOT_PUT_BACK}
 """These end no job, even a strict one."""
 _PARTS: Final = ("weights", "optimizer", "data")
 NEWEST: Final = "newest"

@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from zrun.core.diagnosis.risks import DAMAGING_RESTART
 from zrun.core.states import FaultClass
 from zrun.decisions.actions import SendDesiredState
 from zrun.decisions.job.context import EventContext
@@ -115,6 +116,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
         _incident_to_collect(job),
         _normalize_ending(_ending(job)),
         _blocks(job),
+        _is_to_be_undone(job),
         _standby_nodes(job),
         nodes_under_start_check(job),
     )
@@ -167,6 +169,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         common=current.common,
         persist_early=should_write_early(job),
         blocks=_blocks(job),
+        undo=_is_to_be_undone(job),
     )
 
 
@@ -188,7 +191,9 @@ def _release_order(job: Job, current: AttemptRecord, node: Member) -> JobOrder |
         return None
     # The flag tells a node to delete its `disposable` checkpoints, which only a restart would have needed.
     succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
-    return JobOrder(attempt=current.number, release=True, why=job.reason, succeeded=succeeded)
+    return JobOrder(
+        attempt=current.number, release=True, why=job.reason, succeeded=succeeded, undo=_is_to_be_undone(job)
+    )
 
 
 def _running_order(job: Job, current: AttemptRecord, assignment: NodeAssignment, node: Member) -> JobOrder:
@@ -269,6 +274,12 @@ def _blocks(job: Job) -> BlockStatus | None:
         return None
     status = job.latest_attempt.blocks
     return None if status == NO_BLOCKS else status
+
+
+def _is_to_be_undone(job: Job) -> bool:
+    """Return whether zrun has ended the latest attempt for the damage that it would do."""
+    risk = None if job.latest_attempt is None else job.latest_attempt.fatal_risk
+    return risk is not None and risk.code in DAMAGING_RESTART and job.policy >= Policy.V11
 
 
 def _incident_to_collect(job: Job) -> int:

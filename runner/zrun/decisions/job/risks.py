@@ -3,6 +3,8 @@
 A resume risk is a rank's report that a resume would not, or did not, continue the training exactly.
 """
 
+from msgspec.structs import replace
+
 from zrun.core.diagnosis.risks import (
     ANOTHER_TRAINING,
     CHECKPOINT_DESTROYED,
@@ -12,6 +14,7 @@ from zrun.core.diagnosis.risks import (
     NOT_RESUMED,
     ONLY_REPORTED,
     OUTSIDE_RANKS,
+    PUT_BACK,
     TRAINING_REPEATED,
     UNFINISHED_TRAINING,
     WEIGHTS_NOT_RESTORED,
@@ -50,6 +53,10 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     """
     job = context.job
     attempt = context.job.latest_attempt
+    if event.risk.code == PUT_BACK:
+        if (ended := job.find_attempt(event.attempt)) is not None and ended.fatal_risk is not None:
+            ended.fatal_risk = replace(ended.fatal_risk, what=f"{ended.fatal_risk.what}; {event.risk.what}")
+        return
     if event.risk.code not in _OF_NO_RESUME and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)
 

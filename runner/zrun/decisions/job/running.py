@@ -11,13 +11,14 @@ machine.py calls these functions in turn:
 from functools import partial
 
 from zrun.core.batches.batch_id import any_batch_at
-from zrun.core.diagnosis.risks import describe_checks
+from zrun.core.diagnosis.risks import WEIGHTS_DIFFER, describe_checks
 from zrun.decisions.events import AttemptStarted, CheckpointsPruned, Suspended
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import all_members_satisfy, is_member, members
 from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
 from zrun.decisions.job.recovery.lost_work import correct_cost, record_cost_of_stop, record_recovery
 from zrun.decisions.job.state import AttemptRecord, Job, Member
+from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
 
@@ -202,7 +203,13 @@ def succeed(context: EventContext, current: AttemptRecord) -> None:
     # A warning names a rank that the agent had to terminate after its script's end, so it did not end "by itself".
     ended = "every rank's script ended with code 0" if warnings else "every rank ended by itself with code 0"
     remarks = [*_describe_early_end(job, current), *warnings, *_describe_failed_saves(job)]
-    context.finish(Stage.SUCCEEDED, "; ".join([f"{ended}{step}", *remarks]))
+    context.finish(Stage.SUCCEEDED, "; ".join([*_describe_other_weights(job), f"{ended}{step}", *remarks]))
+
+
+def _describe_other_weights(job: Job) -> list[str]:
+    """Name the job's first resume with other weights, after which its success may be worth nothing."""
+    findings = [risk.what for risk in job.resume_risks if risk.code == WEIGHTS_DIFFER]
+    return findings[:1] if job.policy >= Policy.V11 else []
 
 
 def _describe_early_end(job: Job, current: AttemptRecord) -> list[str]:

@@ -1,0 +1,230 @@
+"""Puts back the originals (see originals.py) once zrun has ended a restart for the damage that it would do.
+
+Each node puts back the files of its own disks when its ranks have gone. The node whose ranks go last puts back those
+on shared storage. Nothing is destroyed: the version that does not end up in the script's folder goes to `preserved/`.
+"""
+
+import filecmp
+import os
+import shutil
+import stat
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from zrun.core.host import procfs
+from zrun.core.run_dir import RunFolder
+from zrun.core.strings.formatting import format_list
+from zrun.formats.script_saves import kept_files, originals
+from zrun.formats.script_saves.ledger import Entry, Ledger
+from zrun.formats.script_saves.originals import Change, Original, Originals, Version, version_of
+
+_RANKS_GONE: Final = "ranks-gone"
+"""A ledger event: no rank of the attempt lives on `node`, which has put back the files of its own disks."""
+_IN_USE: Final = "has-only-copies"
+"""A file in the store: an original could neither return nor move to `preserved/`, so the store must stay."""
+_MAX_NAMED: Final = 10
+_COMPARED_BYTES: Final = 1 << 20
+"""A larger file counts as unchanged by its size and time alone."""
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The paths of the files that the restart has changed, by what has become of them."""
+
+    preserved_dir: Path
+    """Has the originals that were kept, but not put back."""
+    put_back: list[str] = field(default_factory=list)
+    appended: list[str] = field(default_factory=list)
+    foreign: list[str] = field(default_factory=list)
+    """Someone else has changed them since."""
+    failed: list[str] = field(default_factory=list)
+    """Their originals were kept, but an error has prevented their return."""
+    not_kept: list[str] = field(default_factory=list)
+
+    def describe_put_back(self) -> str:
+        return f"zrun has put back what the restart had replaced or deleted: {_name(self.put_back)}"
+
+    def describe_rest(self) -> list[str]:
+        """Return a sentence for each kind of file that is not as it was before the restart."""
+        earlier = f"; see {self.preserved_dir} for what was there before the restart"
+        kinds = [
+            ("the restart has replaced or deleted files that zrun could not keep", self.not_kept, ""),
+            ("zrun could not put back files that the restart has replaced or deleted", self.failed, earlier),
+            ("zrun has not put back files that someone else has changed since the restart", self.foreign, earlier),
+            ("the restart has appended to files", self.appended, ""),
+        ]
+        return [f"{what}: {_name(paths)}{remark}" for what, paths, remark in kinds if paths]
+
+
+def undo_restart(ledger: Ledger, *, are_all_gone: bool) -> Outcome | None:
+    """Call once this node's ranks of the ledger's attempt have gone. Return None if no originals were kept.
+
+    `are_all_gone` says that no node has ranks any more, even if one has not said so, as a lost one. Raises OSError.
+    """
+    first_attempt = originals.find_open_restart(
+        [entry for entry in ledger.read() if entry["attempt"] == ledger.attempt]
+    )
+    outcome = None
+    if first_attempt is not None:
+        outcome = Outcome(ledger.node_dir.parent / kept_files.STORE / f"before-attempt-{first_attempt}")
+        _Undo(Originals(ledger, first_attempt), outcome).put_back_all(ledger.node_dir.name)
+    ledger.append(_RANKS_GONE, node=ledger.node_dir.name)
+
+    # Another node's ranks may have begun to keep originals since the first look.
+    entries = [entry for entry in ledger.read() if entry["attempt"] == ledger.attempt]
+    first_attempt = originals.find_open_restart(entries)
+    is_last = _find_nodes(ledger) <= {entry["node"] for entry in entries if entry["event"] == _RANKS_GONE}
+    if first_attempt is None or not (is_last or are_all_gone):
+        return outcome
+
+    store = Originals(ledger, first_attempt)
+    outcome = outcome or Outcome(store.run_dir / kept_files.STORE / store.folder.name)
+    try:
+        (store.folder / "undone").mkdir()
+    except (FileExistsError, FileNotFoundError):  # another node was first
+        return outcome
+    except OSError:
+        pass  # the files have to return even on a full disk
+    undo = _Undo(store, outcome)
+    undo.put_back_all("")
+    outcome.not_kept += sorted({entry["path"] for entry in undo.writes if entry["event"] == originals.SKIPPED})
+    if is_last and not (store.folder / _IN_USE).exists():
+        store.delete()
+    return outcome
+
+
+def _find_nodes(ledger: Ledger) -> set[str]:
+    """Return the folder names of the attempt's nodes that share this run directory."""
+    run = RunFolder(ledger.node_dir.parent)
+    folders = [folder.name for folder in run.root.glob("node-*")]
+    return {name for name in folders if run.first_rank_file(name.removeprefix("node-"), ledger.attempt).exists()}
+
+
+class _Undo:
+    def __init__(self, store: Originals, outcome: Outcome) -> None:
+        self.writes = store.writes.read() if store.folder.exists() else []
+        self._store = store
+        self._outcome = outcome
+        self._writes_by_path: defaultdict[str, list[Entry]] = defaultdict(list)
+        for entry in self.writes:
+            self._writes_by_path[entry["path"]].append(entry)
+
+    def put_back_all(self, node: str) -> None:
+        records = [original for original in self._store.read() if original.node == node]
+        open_files = _list_open_files() if records else set()
+        # An append is judged last, because the file may have been replaced after it.
+        for original in sorted(records, key=lambda original: original.change == Change.APPENDED):
+            try:
+                if original.change == Change.REPLACED:
+                    self._settle(original, is_open=original.path in open_files)
+                elif original.change == Change.APPENDED and _read_version(Path(original.path)) != original.version:
+                    self._outcome.appended.append(original.path)
+            except OSError:
+                self._outcome.failed.append(original.path)
+                self._preserve(original)
+
+    def _settle(self, original: Original, *, is_open: bool) -> None:
+        path = Path(original.path)
+        place = Path(original.place)
+        version = _read_version(path)
+        is_kept = bool(original.place) and _read_version(place) == original.place_version
+        if is_kept and version is not None and version[0] <= _COMPARED_BYTES:
+            is_unchanged = filecmp.cmp(path, place, shallow=False)
+        else:
+            is_unchanged = version == original.version
+        if is_unchanged:
+            return
+
+        if not is_kept:
+            self._outcome.not_kept.append(original.path)
+        elif is_open or not _is_of_restart(version, self._writes_by_path[original.path]):
+            self._outcome.foreign.append(original.path)
+            self._preserve(original)
+        else:
+            self._put_back(original)
+            self._outcome.put_back.append(original.path)
+
+    def _put_back(self, original: Original) -> None:
+        path = Path(original.path)
+        place = Path(original.place)
+        # The restart's version is kept, since zrun does not see every write of someone else.
+        displaced = self._outcome.preserved_dir.with_name(f"attempt-{self._store.writes.attempt}") / self._relative(
+            path
+        )
+        if os.path.lexists(path):
+            status = path.lstat()
+            if stat.S_ISDIR(status.st_mode):
+                raise IsADirectoryError(path)
+            is_same_file = status.st_ino == original.inode and stat.S_ISREG(status.st_mode)
+            if status.st_size and 2 * status.st_size <= originals.BUDGET_BYTES:
+                with suppress(OSError):
+                    kept_files.keep(path, [displaced], *kept_files.means_against(in_place=is_same_file))
+            if is_same_file:  # it keeps its owner and its other names
+                kept_files.copy_back(place, path, place.stat().st_size)
+                with suppress(OSError):  # only the owner may set the time
+                    shutil.copystat(place, path)
+                return
+            path.unlink()
+
+        # A preserved save stays where a warning has said, and must not share its content with the script's file.
+        means = (kept_files.link,) if place.is_relative_to(self._store.folder) else ()
+        kept_files.keep(place, [path], *means, kept_files.copy)
+
+    def _preserve(self, original: Original) -> None:
+        if not original.place:
+            return
+        target = self._outcome.preserved_dir / self._relative(Path(original.path))
+        try:
+            kept_files.keep(Path(original.place), [target], kept_files.link, kept_files.copy)
+        except OSError:
+            self._outcome.preserved_dir = self._store.folder
+            with suppress(OSError):
+                (self._store.folder / _IN_USE).touch()
+
+    def _relative(self, path: Path) -> Path:
+        """Shorten the path by what it has in common with the run directory."""
+        return path.relative_to(os.path.commonpath([path.parent, self._store.run_dir.resolve()]))
+
+
+def _is_of_restart(version: Version | None, writes: Sequence[Entry]) -> bool:
+    """Whether a process of the restart has left the file at this version, or was still writing it when it ended."""
+    last_writes = {(entry["attempt"], entry["rank"], entry["pid"]): entry for entry in writes}.values()
+    if version is not None and any(entry["event"] == originals.WRITING for entry in last_writes):
+        return True
+    return any(entry["event"] == originals.LEFT and entry["version"] == version for entry in writes)
+
+
+def _read_version(path: Path) -> Version | None:
+    """Return None if there is no such file. It is opened, because NFS may answer a mere `stat` from its cache."""
+    try:
+        handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    try:
+        return version_of(os.fstat(handle))
+    finally:
+        os.close(handle)
+
+
+def _list_open_files() -> set[str]:
+    """Return the files that other processes of this node have open for writing. None of those is a rank."""
+    paths = set()
+    for pid in set(procfs.pids()) - {os.getpid()}:
+        for link in procfs.list_or_empty(procfs.PROC / str(pid) / "fd"):
+            with suppress(OSError):  # it was closed
+                if link.lstat().st_mode & stat.S_IWUSR:  # a link's mode shows how its file was opened
+                    paths.add(str(link.readlink()))
+    return paths
+
+
+def _name(paths: Sequence[str]) -> str:
+    """Return a phrase such as `results.json and samples/1.png in /project/out`, with the uppermost files first."""
+    if len(paths) == 1:
+        return paths[0]
+    folder = os.path.commonpath([Path(path).parent for path in paths])
+    names = [os.path.relpath(path, folder) for path in sorted(paths, key=lambda path: (path.count("/"), path))]
+    return f"{format_list(names, _MAX_NAMED)} in {folder}"

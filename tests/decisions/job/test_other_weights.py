@@ -1,0 +1,42 @@
+"""The verdict names a resume with other weights, and the files that an ended restart has left changed."""
+
+from tests.decisions.playbook import After, asks, fails, goes_on, heard, killed, running
+
+from zrun.cli.output.verdict import format_verdict
+from zrun.decisions.events import RiskReported
+from zrun.decisions.views.status import verdict_view
+from zrun.wire.risks import ResumeRisk
+
+DIFFERED = "after the resume from out/40.pt, 4 of 4 tensors differ; that checkpoint is preserved in preserved/40.pt"
+
+
+def restart_with(*risks):
+    play = goes_on(fails(running(), 1, killed(0), step=50).given(After(5.0)), 2, resumed=40)
+    return play.given(*(RiskReported(2, ResumeRisk(*risk)) for risk in risks))
+
+
+def lines_of(play):
+    return format_verdict(verdict_view(play.job), "/runs/job")
+
+
+def test_a_success_says_first_that_the_weights_differed():
+    play = restart_with(("weights-differ", DIFFERED), ("weights-differ", "a later resume"))
+    title, *rest = lines_of(play.given(heard("a", "finished", 2)))
+    assert f"SUCCEEDED: {DIFFERED}; every rank ended" in title
+    assert not [line for line in rest if "differ;" in line or "may not be exact" in line]
+
+
+def test_another_end_has_a_row_for_it():
+    play = restart_with(("weights-differ", DIFFERED)).given(asks("stop"), heard("a", "idle", 2), After(5.0))
+    assert f"  differs   {DIFFERED}" in lines_of(play)
+
+
+def test_the_files_of_an_ended_restart_are_named():
+    appended = "the restart has appended to files: out/train.log"
+    put_back = "zrun has put back out/results.json"
+    play = restart_with(
+        ("edited-training", "train.py changed"), ("files-put-back", put_back), ("files-not-put-back", appended)
+    )
+    lines = lines_of(play.given(heard("a", "idle", 2), After(5.0)))
+    assert f"FAILED: resume risk [edited-training]: train.py changed; {put_back}; not retried" in lines[0]
+    assert f"  files     {appended}" in lines
