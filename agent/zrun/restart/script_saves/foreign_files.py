@@ -85,8 +85,9 @@ class ForeignFiles:
     def _is_foreign(self, path: Path) -> bool:
         try:
             status = path.lstat()
-            # zrun does not see who makes a link.
-            if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1 or not is_the_scripts(str(path)):
+            # zrun does not see who makes a link. It may have made one itself since the read, to preserve the file.
+            links = min(status.st_nlink, self._reads[path][1].st_nlink) if path in self._reads else status.st_nlink
+            if not stat.S_ISREG(status.st_mode) or links > 1 or not is_the_scripts(str(path)):
                 return False
             entries = self._edits.read_ledger()
             own_until = find_end_of_own_writes(entries, path, self._rank.world_size)

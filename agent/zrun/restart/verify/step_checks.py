@@ -7,7 +7,6 @@ Two things can be compared in other steps too. A DataLoader's samples are record
 learning rates are recorded here, for every step after the first save.
 """
 
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
@@ -18,7 +17,6 @@ from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify import live_objects
-from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.first_repeat import PlainFirstRepeat
 from zrun.restart.verify.learning_rates import LearningRates
 from zrun.restart.verify.references import Reference
@@ -101,7 +99,6 @@ class StepChecks:
 
     def compare_first_loss(self, save: SaveId, reference: Reference) -> None:
         """Have a plain loop's next loss show whether it is the same training. The weights must be those of `save`."""
-        edits_of(self._rank).verified_resume = (save, time.time())
         if self._training.source is StepSource.OPTIMIZERS and not reference.changed:
             self._first_repeat.expect(save, self.recorder.read(save.attempt, save.step))
 
