@@ -75,8 +75,13 @@ def yields_on_late_error(play):
     return plan_after_late_error(play).late_error is None
 
 
+def yields_on_another_loss(play):
+    plan = plan_after_late_error(play)
+    return play.spec.restart.is_requested if plan.restart_requested is None else plan.restart_requested
+
+
 FORMERLY_BY_POLICY = [yields_on_appends, yields_on_first_step_bug, yields_on_different_paths]
-FORMERLY_BY_LIMITS = [yields_on_outside_ranks, yields_on_late_error]
+FORMERLY_BY_LIMITS = [yields_on_outside_ranks, yields_on_late_error, yields_on_another_loss]
 
 
 @pytest.mark.parametrize("yields", FORMERLY_BY_POLICY + FORMERLY_BY_LIMITS)
