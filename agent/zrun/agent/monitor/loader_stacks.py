@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.diagnosis.user_code import UserCode, frames_in, functions_in
+from zrun.core.hooks.table import WORKER_LOOP
 from zrun.core.host import procfs, syscalls
 
 WORKER_SIGNAL: Final = signal.SIGURG
@@ -76,8 +77,8 @@ def _is_idle(stack: str) -> bool:
 def _own_frames(dump: str) -> str:
     """Cut the dump after the worker's loop. Below that, a forked worker has the frames of its rank."""
     # The dump has a heading for each thread. The main thread is the one that runs torch's `_worker_loop`.
-    main_thread = next((part for part in _HEADING.split(dump) if "_worker_loop" in part), "")
-    inner_frames, loop_name, rest = (main_thread or dump).partition("_worker_loop")
+    main_thread = next((part for part in _HEADING.split(dump) if WORKER_LOOP in part), "")
+    inner_frames, loop_name, rest = (main_thread or dump).partition(WORKER_LOOP)
     return inner_frames + loop_name + rest.partition("\n")[0] + "\n"
 
 

@@ -23,6 +23,7 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor import loader_stacks
 from zrun.agent.monitor.loader_stacks import STUCK_SIGNAL
 from zrun.core.diagnosis.user_code import UserCode, format_location, functions_in
+from zrun.core.hooks.table import LOADER_WAIT
 from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import Flag
@@ -150,7 +151,7 @@ async def _store_stacks(taken: TakenStacks, target: DumpTarget, rank_pids: list[
     if Flag.MEETING in worker.flags:
         taken.in_meeting.add(worker.rank)
     # The flag misses a read by a prefetching thread, so also look for the method in which a DataLoader waits.
-    if Flag.IN_LOADER in worker.flags or "_try_get_data" in stack:
+    if Flag.IN_LOADER in worker.flags or LOADER_WAIT in stack:
         taken.workers[worker.rank] = await loader_stacks.stacks_of_workers(worker.pid, _py_spy_stack, rank_pids)
 
 

@@ -16,6 +16,7 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor.blocked_threads import is_loader_worker, is_locked
 from zrun.agent.monitor.sampler import count_sleeps, has_new_child
 from zrun.core.diagnosis.user_code import UserCode
+from zrun.core.hooks.table import LOADER_WAIT
 from zrun.core.host import procfs
 from zrun.core.host.procfs import read_or_empty, socket_table, sockets_of
 from zrun.core.ipc.heartbeat import Flag
@@ -97,7 +98,7 @@ class Waiting:
         stall = self._stalls[worker.rank]
         children = procfs.descendants(worker.pid, rank_pids)
         # The flag misses a read by a prefetching thread, so also look for the method in which a DataLoader waits.
-        if Flag.IN_LOADER in worker.flags or "_try_get_data" in stall.stack:
+        if Flag.IN_LOADER in worker.flags or LOADER_WAIT in stall.stack:
             if any(is_loader_worker(child) and is_locked(child) for child in children):
                 stall.reason = Wait.LOCKED
         # A tracker may run nvidia-smi now and then, so a child counts only if the previous look has seen it too.
@@ -222,7 +223,7 @@ def _pollers(pid: int, stack: str) -> list[int]:
     A rank that waits for a DataLoader, in `_try_get_data`, wakes up regularly even in a real hang, and so do idle
     workers. In that case only the descendants that are in a call of sleep count, as when a dataset waits for a file.
     """
-    if "_try_get_data" not in stack:
+    if LOADER_WAIT not in stack:
         return [pid]
     return [child for child in procfs.descendants(pid) if "nanosleep" in read_or_empty(procfs.PROC / f"{child}/wchan")]
 
