@@ -36,7 +36,8 @@ if __name__ == "__main__":
         print("trained on", *batch.int().flatten().tolist())
         if 16 in batch and (attempt := int(os.environ["ZRUN_ATTEMPT"])) < 3:
             Path(f"ready-{attempt}").touch()
-            while attempt == 1:  # the first death interrupts the step, and the second the next read
+            # The first death interrupts the step, and the second the next read. A fork server's child signals nothing.
+            while attempt == 1 and sys.argv[2] != "forkserver":
                 time.sleep(0.01)
         optimizer.step()
 """
@@ -91,6 +92,6 @@ def test_a_deadlocked_worker_is_named_with_its_line(make_job, method):
     job = make_job(f"train.py {method}", nproc=1)
     (job.folder / "train.py").write_text(DEADLOCKS)
     job.start()
-    job.until("the deadlock", lambda: re.search(r"train\.py:7.*deadlocked", str(job.status().get("reason"))))
+    job.until("the deadlock", lambda: re.search(r"train\.py:7.*deadlocked", job.output()))
     assert job.zrun("restart").returncode == 0
     assert job.finish() == 0, job.story()
