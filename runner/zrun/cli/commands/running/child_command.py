@@ -110,7 +110,7 @@ def _start(words: list[str], variables: dict[str, str]) -> "subprocess.Popen[byt
         with program.open("rb") as file:
             can_execute = os.access(program, os.X_OK) and file.read(4).startswith((b"#!", b"\x7fELF"))
         interpreter = [] if can_execute else ["bash"]  # as for a train.sh without `chmod +x` or a `#!` line
-        path = str(program) if "/" in words[0] else f"./{program}"
+        path = words[0] if "/" in words[0] else f"./{program}"
         words = [*interpreter, path, *words[1:]]
 
     try:
