@@ -28,6 +28,8 @@ class Stream(torch.utils.data.IterableDataset):
     def __iter__(self): return map(decode, range(32))
 
 if __name__ == "__main__":
+    # By default, torch notices a death under forkserver only after 5 s, when this job already suspects a hang.
+    torch.utils.data._utils.MP_STATUS_CHECK_INTERVAL = 0.1
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     data = {"batched": Batched, "stream": Stream}.get(sys.argv[1], Clips)()
