@@ -14,7 +14,7 @@ from torch import nn
 
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
-from zrun.watch.objects.digests import is_dense, leaves, sample_of, sampled_digest
+from zrun.watch.objects.digests import as_plain, is_dense, leaves, sample_of, sampled_digest
 
 _HOOK_ID: Final = -1
 """The hook's id.
@@ -91,7 +91,9 @@ class Inputs:
     def _observe(self, arguments: Any) -> None:
         self.detach()
         # A tensor with a `grad_fn` was computed from weights, so it would not show whether the data is the same.
-        tensors = [leaf for leaf in islice(leaves(arguments), _MAX_LEAVES) if is_dense(leaf) and leaf.grad_fn is None]
+        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+            dense = filter(is_dense, islice(leaves(arguments), _MAX_LEAVES))
+            tensors = [as_plain(leaf) for leaf in dense if leaf.grad_fn is None]
         if not tensors or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return
 

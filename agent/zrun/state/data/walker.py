@@ -250,8 +250,9 @@ class Walker:
 
     def of_tensor(self, tensor: torch.Tensor) -> Any:
         """Fingerprint a tensor. Its version counter misses writes through `.data`, so some values are read too."""
-        if digests.is_dense(tensor) and tensor.numel():
-            return tensor.shape, digests.version_of(tensor), digests.checksum(digests.sample_of(tensor))
+        plain = digests.as_plain(tensor)
+        if digests.is_dense(plain) and plain.numel():
+            return plain.shape, digests.version_of(tensor), digests.checksum(digests.sample_of(plain))
         return id(tensor)
 
     def of_object(self, value: Any, budget: int, nesting: int) -> Any:

@@ -2,6 +2,9 @@
 
 `checksum` reads a whole tensor. The digests read only a small sample, so their cost does not grow with the data, and
 they can miss a change.
+
+A tensor is read through `as_plain`. A subclass may give operations a meaning of its own: MONAI's MetaTensor slices its
+metadata along with a batch, and raises if that has been flattened.
 """
 
 import ctypes
@@ -17,6 +20,7 @@ import torch
 from zrun.watch.objects.proxies import is_dead_proxy
 
 SCALARS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
+_PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 _SAMPLED_ELEMENTS: Final = 256
 """About this many elements are read of a tensor, an array or a string."""
 _SAMPLED_BYTES: Final = 4096
@@ -37,13 +41,27 @@ def is_array(value: Any) -> bool:
     return kind.__name__ == "ndarray" and kind.__module__ == "numpy" and value.dtype.kind in "biufc"
 
 
+def as_plain(value: Any) -> Any:
+    """Return a tensor subclass as a plain tensor with the same memory and version counter, without running its code.
+
+    Any other value is returned as it is. So is a subclass without memory of its own: an uninitialized parameter, or one
+    with its own dispatch, such as DTensor, which may only wrap other tensors.
+    """
+    kind = type(value)
+    if kind in _PLAIN or not issubclass(kind, torch.Tensor):
+        return value
+    if kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__ or torch.nn.parameter.is_lazy(value):
+        return value
+    with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+        return torch.Tensor.detach(value)
+
+
 def is_dense(value: Any) -> bool:
     """Whether `value` is a tensor whose elements are stored in its own strided memory."""
+    if type(value) not in _PLAIN:
+        value = as_plain(value)
     return (
-        issubclass(type(value), torch.Tensor)
-        # A subclass with its own dispatch, such as DTensor, may only wrap other tensors.
-        and type(value).__torch_dispatch__ is torch.Tensor.__torch_dispatch__
-        and not torch.nn.parameter.is_lazy(value)
+        type(value) in _PLAIN
         and value.layout is torch.strided
         and not (value.is_meta or value.is_nested or value.is_quantized)
         and not torch._C._functorch.is_functorch_wrapped_tensor(value)  # noqa: SLF001 - no public equivalent
@@ -52,11 +70,15 @@ def is_dense(value: Any) -> bool:
 
 def version_of(value: Any) -> int:
     """The number of a tensor's changes in place, or 0 for a value that does not count them."""
-    return value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0  # noqa: SLF001
+    if not isinstance(value, torch.Tensor):
+        return 0
+    with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+        return 0 if value.is_inference() else value._version  # noqa: SLF001
 
 
 def checksum(tensor: torch.Tensor) -> int:
     """Checksum of every element of a dense tensor. Synchronizes with its device."""
+    tensor = as_plain(tensor)
     host = tensor if tensor.is_cpu and tensor.is_contiguous() else tensor.detach().cpu().contiguous()
     start = host.data_ptr()
     size = host.nbytes
@@ -68,7 +90,7 @@ def checksum(tensor: torch.Tensor) -> int:
 
 def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     """A view of a few hundred elements spread over the tensor."""
-    tensor = tensor.detach()
+    tensor = as_plain(tensor).detach()
     if tensor.is_contiguous():
         # `| 1` makes the stride odd. In a matrix of 256 by 256, a stride of 256 would visit only the first column.
         return tensor.view(-1)[:: tensor.numel() // _SAMPLED_ELEMENTS | 1]
@@ -113,7 +135,7 @@ def host_digest(value: Any) -> int | None:
     """Like `sampled_digest`, but None if the sample has nothing that can be read on the host."""
     total = None
     for leaf in islice(leaves(value), _SAMPLED_LEAVES):
-        is_on_device = isinstance(leaf, torch.Tensor) and not leaf.is_cpu
+        is_on_device = is_dense(leaf) and not as_plain(leaf).is_cpu
         if not is_on_device and (content := _sampled_bytes(leaf)) != _UNREADABLE:
             total = crc32(content, total or 0)
     return total
@@ -122,7 +144,7 @@ def host_digest(value: Any) -> int | None:
 def complete_digest(value: Any, total: int = 0, depth: int = 2 * _MAX_DEPTH) -> int | None:
     """Return the checksum of all of `value`, or None if a part is on a device or of an unknown type."""
     if is_dense(value):
-        return crc32(b"%d" % checksum(value), total) if value.is_cpu else None
+        return crc32(b"%d" % checksum(value), total) if as_plain(value).is_cpu else None
     if is_array(value):
         return crc32(value.tobytes(), total)
     if type(value) in SCALARS:
@@ -146,6 +168,7 @@ def complete_digest(value: Any, total: int = 0, depth: int = 2 * _MAX_DEPTH) -> 
 
 def _sampled_bytes(leaf: Any) -> bytes:
     """Return the bytes that stand for one value in a digest. A tensor on a device contributes only its size."""
+    leaf = as_plain(leaf)
     if is_dense(leaf):
         if not leaf.is_cpu:
             return b"%d" % leaf.numel()

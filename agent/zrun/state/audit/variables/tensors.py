@@ -57,9 +57,11 @@ class UnsavedTensors:
         holders = sorted(walk.holders, key=lambda entry: (torch.is_tensor(entry.value), not _is_module(entry)))
         for entry in holders:
             key = key_of(entry)
-            tensors = weights.take_unsaved(entry)
-            if key in self._changed or not (parts := weights.choose_parts(tensors)):
-                continue
+            # A variable may hold a batch of a tensor subclass, whose code would run even for its shape.
+            with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+                tensors = weights.take_unsaved(entry)
+                if key in self._changed or not (parts := weights.choose_parts(tensors)):
+                    continue
 
             owner = _owner_of(entry)
             layout: list[object] = [(part.shape, part.dtype, part.device) for part in parts]
