@@ -11,7 +11,7 @@ from tests.e2e.conftest import SCRIPTS, ZRUN, Job
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 LIMITS = [("loop", 176), ("session", 270), pytest.param("trainer", 352, marks=pytest.mark.extended)]
-"""They have about 10 % of headroom, so that a fix may add a few calls, but not a hook on each layer."""
+"""They have up to 10 % of headroom, so that a fix may add a few calls, but not a hook on each layer."""
 
 
 @pytest.fixture

@@ -76,8 +76,8 @@ def backward(module, factor=1.0):
     return loss.item()
 
 with Session(model=[model, critic], optimizer=[optimizer, second]) as run:
-    for step in run.steps(total=8):
-        values = {"backward_loss": backward(model, float("nan") if step == 5 else 1.0)}
+    for step in run.steps(total=9):
+        values = {"backward_loss": backward(model, float("nan") if step in (5, 9) else 1.0)}
         if step == 2:  # it only accumulates
             carried = values.pop("backward_loss")
         elif step == 3:
@@ -98,14 +98,15 @@ with Session(model=[model, critic], optimizer=[optimizer, second]) as run:
         elif step == 7:
             run.report(train_loss=1.0)
             values = {"train_loss": 1.0}
-        expected.append({} if step == 8 else values)
+        expected.append({} if step >= 8 else values)
 json.dump(expected, open("expected.json", "w"))
 """
 
 
-def test_a_session_is_recorded_alike_until_it_reports_a_training_loss(stage):
+def test_a_session_is_recorded_alike_until_it_reports_a_training_loss_and_is_checked_throughout(stage):
     check_losses(stage, stage.script(SESSION))
-    assert [(note["step"], note["name"]) for note in stage.notes("bad-loss")] == [(5, "backward_loss")]
+    # The script has discarded the NaN of step 5. That of step 9, after the report, has reached the weights.
+    assert [(note["step"], note["name"]) for note in stage.notes("bad-loss")] == [(9, "backward_loss")]
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Runs a rank in which every function of some of zrun's modules raises from some moment on, as a bug there would.
 
-$PLANT is `MOMENT MODULE...`. If it is `record`, the rank lists the modules that it calls after each moment instead.
+$PLANT is `MOMENT MODULE...`, and `MODULE:FUNCTION` plants in one function only.
+If it is `record`, the rank lists the modules that it calls after each moment instead.
 """
 
 import atexit
@@ -32,8 +33,10 @@ def reach(moment):
         _called[moment] = set()
         sys.setprofile(_record)
     elif moment == planted_moment:
-        for module in list(map(importlib.import_module, modules)):
-            _plant(module)
+        # All are imported first, since an import may call a function of another.
+        targets = [(importlib.import_module(name.partition(":")[0]), name.partition(":")[2]) for name in modules]
+        for module, function_name in targets:
+            _plant(module, function_name)
 
 
 def _record(frame, event, _argument):
@@ -55,9 +58,11 @@ def _functions(module):
                 yield function
 
 
-def _plant(module):
+def _plant(module, function_name):
     """Each function keeps its name, its file and its globals, so that the traceback ends in the module's own frame."""
     for function in list(_functions(module)):
+        if function_name and function.__qualname__ != function_name:
+            continue
         code = function.__code__
         source = _BODY.format(
             variables=", ".join(code.co_freevars), mark=str(Path("reached").absolute()), message=MESSAGE

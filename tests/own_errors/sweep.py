@@ -2,6 +2,9 @@
 
 A *part* is the module that installs a feature of the hook table, or else the rest of a package.
 
+A Session calls some parts without a guard, so an error there may end its job. But the first error in such a part hides all
+the optional code behind it. So each check inside those parts is also a part of its own, and must end no job.
+
 The ranks are real, and forked from a process that has imported torch and the framework. The sweep takes the part of
 the agent: it provides the heartbeats and the snapshots' files, and reads the ranks' events.
 """
@@ -55,6 +58,73 @@ _NO_FEATURES = (
     "zrun.watch.rank.consensus",
     "zrun.watch.rank.tree",
 )
+
+NEEDED_BY_SESSION = {
+    "zrun.restart.drill",
+    "zrun.restart.models",
+    "zrun.restart.saves",
+    "zrun.state.audit",
+    "zrun.state.checkpointer",
+    "zrun.state.components",
+    "zrun.state.data",
+    "zrun.state.disk",
+    "zrun.state.first_node",
+    "zrun.state.housekeeping",
+    "zrun.state.loaders",
+    "zrun.state.newest_state",
+    "zrun.state.node",
+    "zrun.state.parts",
+    "zrun.state.resize",
+    "zrun.state.saves",
+    "zrun.state.session",
+    "zrun.state.snapshot",
+    "zrun.state.tensors",
+    "zrun.watch.collectives",
+    "zrun.watch.errors.phases",
+    "zrun.watch.objects",
+    "zrun.watch.process",
+    "zrun.watch.rank.device_steps",
+    "zrun.watch.rank.groups",
+    "zrun.watch.rank.loss_watch",
+    "zrun.watch.rank.marked_stream",
+    "zrun.watch.rank.mesh",
+    "zrun.watch.rank.metrics",
+    "zrun.watch.rank.parallelism",
+    "zrun.watch.rank.rank_values",
+    "zrun.watch.rank.reports",
+    "zrun.watch.rank.script_handlers",
+    "zrun.watch.rank.script_kinds",
+    "zrun.watch.rank.set_up_seeds",
+    "zrun.watch.rank.step_data",
+    "zrun.watch.steps.first_steps",
+    "zrun.watch.steps.protection",
+    "zrun.watch.steps.read_listener",
+    "zrun.watch.steps.reads",
+    "zrun.watch.steps.stops",
+    "zrun.watch.steps.training",
+    "zrun.watch.timing.host_waits",
+    "zrun.worker.startup",
+}
+"""The only parts whose error may end a Session's job, from its set-up on, although no switch turns them off.
+
+Its loop, its data or its saves call them without a guard. Guard a new part instead of adding it here.
+"""
+SESSION_CHECKS = {
+    "zrun.state.session.split_check:check_split": "set-up",
+    "zrun.state.session.resumed_epoch:check_enumerate": "set-up",
+    "zrun.state.session.run_state:RunState.report_early_reads": "set-up",
+    "zrun.watch.objects.digests:sampled_digest": "set-up",
+    "zrun.state.audit.changes:Changes.check": "set-up",
+    "zrun.state.audit.inputs:Inputs._observe": "step",
+    "zrun.state.audit.measurements:StepMeasurements.step_begun": "step",
+    "zrun.state.audit.unregistered:Unregistered.check": "step",
+    "zrun.state.audit.variables.audit:VariableAudit.step_computed": "step",
+    "zrun.state.session.optimizer_settings:check": "resume",
+    "zrun.state.session.resumed_epoch:ResumedCount.check": "resume",
+    "zrun.state.session.resumed_epoch:RepeatedPrologue._live_versions": "resume",
+    "zrun.state.session.resumed_epoch:RepeatedPrologue._check_weights": "resume",
+}
+"""Each of these functions, with the moment from which it raises."""
 
 
 class Point(NamedTuple):
@@ -250,6 +320,15 @@ class Sweep:
                 point = Point(part, "resume" if resumes else moment, 0 if called[moment, 1].isdisjoint(planted) else 1)
                 self._modules[point] = planted
                 points.append(point)
+        if self._loop == "session":
+            points += self.session_checks(resumes=resumes)
+        return points
+
+    def session_checks(self, *, resumes):
+        points = [
+            Point(check, moment, 1) for check, moment in SESSION_CHECKS.items() if (moment == "resume") == resumes
+        ]
+        self._modules |= {point: [point.part] for point in points}
         return points
 
     def _run(self, point, **settings):
@@ -269,6 +348,8 @@ class Sweep:
     def _judge(self, point, attempt):
         if not attempt.has_ended:
             return "the ranks hang"
+        if point.part in SESSION_CHECKS and not (attempt.is_reached and all(attempt.weights)):
+            return "the check has ended the job" if attempt.is_reached else "the job has not called the check"
         if all(attempt.weights):
             # If zrun cannot look for its own state, Lightning resumes from its checkpoint, which lacks the generators.
             may_differ = self._loop == "lightning" and point.moment == "resume" and attempt.has_reported_risk()
@@ -279,6 +360,10 @@ class Sweep:
         error = attempt.error_of(point.rank)
         if error is None:
             return "the job has failed, and the rank has reported no error"
+        has_switch = error["own_error"] is not None and error["own_error"]["switch"] is not None
+        is_in_session = self._loop == "session" and point.moment in {"set-up", "step"}
+        if is_in_session and not has_switch and point.part not in NEEDED_BY_SESSION:
+            return "a Session's job has failed for a part that it does not need"
         # A restore, and a Session's save, fail with an error that explains itself.
         if error["exception"].startswith("zrun.") and (point.moment == "resume" or self._loop == "session"):
             return ""

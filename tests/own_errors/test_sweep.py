@@ -22,6 +22,8 @@ CONTAINED = {
     "session": [
         Point("zrun.state.audit", "set-up", 1),
         Point("zrun.state.memory", "set-up", 1),
+        Point("zrun.watch.objects.digests:sampled_digest", "set-up", 1),
+        Point("zrun.state.session.split_check:check_split", "set-up", 1),
     ],
 }
 """CI always runs these. Each must end no job, although the other rank goes on to zrun's next exchange."""

@@ -113,13 +113,20 @@ class Guard:
         return guarded
 
 
-class RestoreGuard(Guard):
+class CheckGuard(Guard):
+    """A guard around a check. A ZrunError is what the check has found, and stands."""
+
+    def absorbs(self, error: BaseException) -> bool:
+        return not isinstance(error, ZrunError) and super().absorbs(error)
+
+
+class RestoreGuard(CheckGuard):
     """A guard around code that is optional, except while it `is_restoring`. A ZrunError stands in any case."""
 
     is_restoring = False
 
     def absorbs(self, error: BaseException) -> bool:
-        return not self.is_restoring and not isinstance(error, ZrunError) and super().absorbs(error)
+        return not self.is_restoring and super().absorbs(error)
 
 
 def summarize(error: Exception) -> str:

@@ -15,6 +15,7 @@ from zrun.state.components.merged_values import merge
 from zrun.state.session import generators as generators_module
 from zrun.state.session.epoch_seeding import EpochSeeding
 from zrun.state.session.generators import Generators
+from zrun.state.session.run_seed import RunSeed
 from zrun.state.tensors.rank_values import shared_values, values_of_rank
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.mesh import DataParallel
@@ -104,6 +105,7 @@ class World:
         """Return each rank's tensors and values after `train(rank)`, and the numbers that it would draw next."""
 
         def action(generators, rank):
+            generators.begin_epoch(0, is_resumed=False)
             train(rank)
             shards, values = [], {}
             generators.save(shards, values)
@@ -111,7 +113,7 @@ class World:
 
         return self.run(action)
 
-    def draws_after_resume(self, saves):
+    def draws_after_resume(self, saves, *, at_top_of_epoch=False):
         values = merge([(values, [rank]) for rank, (_, values, _) in enumerate(saves)], "ddp")
         manifest = SimpleNamespace(values=values, step=10, fingerprint={"rng": "stream"})
         same_world = len(saves) == self.size
@@ -124,6 +126,8 @@ class World:
                 read_whole_tensor=saves[rank if same_world else 0][0].__getitem__,
             )
             assert generators.resume(source) == []
+            if at_top_of_epoch:
+                generators.begin_epoch(0, is_resumed=True)
             return draw()
 
         return self.run(action)
@@ -214,6 +218,49 @@ def test_generators_that_the_loop_has_seeded_alike_run_on_after_a_resize():
 def test_generators_that_the_loop_has_seeded_by_rank_still_differ_after_a_resize():
     saves = World(2, alike).save(train=seed_all)
     assert groups(World(3, alike).draws_after_resume(saves)) == ["012"] * 3
+
+
+@pytest.mark.parametrize("kind", RESIZES)
+def test_ranks_that_drew_alike_at_the_top_of_an_epoch_still_do_after_a_resize(kind):
+    before, after, expected = RESIZES[kind]
+    assert groups(after.draws_after_resume(before.save(), at_top_of_epoch=True)) == expected
+
+
+def test_a_resized_epoch_repeats_what_all_ranks_drew_at_its_top_even_if_they_have_parted_since():
+    saves = World(2, alike).save(train=seed_all)
+    assert World(3, alike).draws_after_resume(saves, at_top_of_epoch=True) == World(3, alike).draws()
+
+
+@pytest.mark.parametrize(("size", "repeating"), [(2, 2), (3, 1), (1, 1)])
+def test_each_rank_repeats_its_own_draws_and_after_a_resize_only_rank_0(size, repeating):
+    before = World(2, seed_all)
+    draws = World(size, seed_all).draws_after_resume(before.save(), at_top_of_epoch=True)
+    assert draws[:repeating] == before.draws()[:repeating]
+    assert set(draws[repeating:]).isdisjoint(before.draws())
+
+
+@pytest.mark.parametrize(
+    ("set_up", "settings", "lines"),
+    [
+        (unseeded, RankSettings(), 1),
+        (alike, RankSettings(), 0),
+        (lambda _: torch.manual_seed(4), RankSettings(), 0),
+        (unseeded, RankSettings(seed_explicit=True), 0),
+        (unseeded, RankSettings(seed=4), 0),
+        (unseeded, RankSettings(is_shell_line=True), 0),
+    ],
+)
+def test_the_default_seed_is_mentioned_only_if_it_is_in_effect(set_up, settings, lines):
+    def set_up_and_mention(rank):
+        set_up(rank)
+        said.clear()
+        RunSeed(world.context).mention_default(None)
+
+    said = []
+    world = World(1, set_up_and_mention, settings=settings)
+    with patch.object(seeds, "imports_zrun", return_value=True), patch.object(RankContext, "say", said.append):
+        world.draws()
+    assert ["--set seed=N" in line for line in said] == [True] * lines
 
 
 class DeviceGenerator:

@@ -57,6 +57,49 @@ def test_one_overflow_does_not_hide_a_later_divergence(recorder):
     assert events(recorder, "step", "finite", kind="loss-course") == [(5, False), (6, True), (59, False)]
 
 
+def train_epochs(recorder, *, discarded=(), diverges_at=100, reported_steps=(30, 60, 90), reports_nan=False):
+    """Return the steps after which the loss counts as not finite."""
+    bad_steps = []
+    for step in range(1, 91):
+        is_bad = step in discarded or step >= diverges_at
+        is_discarded = is_bad and step < diverges_at
+        recorder.watch_update(step, "backward_loss", math.nan if is_bad else 1.0, is_discarded=is_discarded)
+        if step in reported_steps:
+            recorder.watch(step, {"train_loss": math.nan if reports_nan else 1.0})
+        if not recorder.finite_loss():
+            bad_steps.append(step)
+    return bad_steps
+
+
+@pytest.mark.parametrize("step", [25, 45])
+def test_no_report_hides_a_divergence_of_the_backward_passes(recorder, step):
+    assert train_epochs(recorder, diverges_at=step) == list(range(step, 91))
+    assert events(recorder, "step", "lasts_after", kind="bad-loss") == [(step, None), (step, step - 1)]
+    assert (True,) not in events(recorder, "finite", kind="loss-course")
+
+
+def test_discarded_losses_are_not_announced(recorder):
+    train_epochs(recorder, discarded={5, 6, *range(40, 55), 90})
+    assert events(recorder) == []
+    assert recorder.finite_loss()
+
+
+def test_a_script_that_reports_no_loss_and_discards_every_one_is_warned(recorder):
+    train_epochs(recorder, discarded=range(40, 91), reported_steps=())
+    assert events(recorder, "step", "lasts_after", kind="bad-loss") == [(40, 39)]
+
+
+def test_an_epochs_mean_with_a_discarded_loss_does_not_hide_a_later_divergence(recorder):
+    bad_steps = train_epochs(recorder, diverges_at=50, reports_nan=True)
+    assert bad_steps == [*range(30, 30 + LASTING_STEPS), *range(50, 91)]
+    assert events(recorder, "step", "name", kind="bad-loss") == [(30, "train_loss"), (50, "backward_loss")]
+
+
+def test_finite_backward_passes_do_not_hide_a_loss_that_each_step_reports(recorder):
+    assert train_epochs(recorder, reported_steps=range(20, 91), reports_nan=True) == list(range(20, 91))
+    assert events(recorder, "step", "lasts_after", kind="bad-loss") == [(20, None), (20, 20)]
+
+
 @pytest.mark.parametrize(
     ("names", "priority"),
     [

@@ -424,6 +424,10 @@ class TrainState:
         weights = self._weights()
         return [tensor for copies in self._copies.values() for tensor in copies.tensors(weights)]
 
+    def passed_generators(self) -> dict[str, torch.Generator]:
+        """Return the generators among the extras, by name."""
+        return {name: value.generator for name, value in self.stateful.items() if isinstance(value, _Generator)}
+
     def param_groups(self) -> list[dict[str, Any]]:
         """Return the parameter groups of all optimizers."""
         return [group for optimizer in self.optimizers.values() for group in optimizer.param_groups]

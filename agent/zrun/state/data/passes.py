@@ -45,6 +45,16 @@ class EpochPlan:
     """Called before the first read, with whether the order of the whole epoch has been drawn."""
     on_pass: Callable[[int, Any], None]
     """Called for each position, even if it is skipped, with its indices or, for a stream, its batch."""
+    digest: Callable[[Any], int | None] = sampled_digest
+    """Returns the digest of such indices or such a batch, or None if it cannot be taken."""
+
+    def identify(self, upcoming: tuple[int, Any] | None) -> list[int] | None:
+        """Given the next position and what is there, return that position and its digest, if both are known."""
+        if upcoming is None:
+            return None
+        position, content = upcoming
+        digest = self.digest(content)
+        return None if digest is None else [position, digest]
 
 
 class _LookAhead:
@@ -158,10 +168,7 @@ class IndexedPass:
 
     def state_dict(self) -> dict[str, Any]:
         """Identify the next batch by its position and a digest of its indices."""
-        if self._look_ahead.upcoming is None:
-            return {"next": None}
-        position, indices = self._look_ahead.upcoming
-        return {"next": [position, sampled_digest(indices)]}
+        return {"next": self._plan.identify(self._look_ahead.upcoming)}
 
     def close(self) -> None:
         self._batches = None

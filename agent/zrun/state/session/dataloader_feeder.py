@@ -19,8 +19,10 @@ from zrun.core import env
 from zrun.core.batches.batch_id import BatchId, batch_digest, ordinal_of
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.errors import UsageError
+from zrun.core.guard import CheckGuard
 from zrun.formats.batches.records import StreamBatch
 from zrun.restart.verify.results import FoundRisk, Risk, stream_differs
+from zrun.state.components import rng
 from zrun.state.components.progress import Progress
 from zrun.state.data import loader_parts, passes
 from zrun.state.data.passes import EpochPlan, IndexedPass
@@ -34,7 +36,8 @@ from zrun.state.resize.resizer import Resizer
 from zrun.state.session.epoch_seeding import EpochSeeding
 from zrun.state.session.epoch_shuffle import EpochShuffle
 from zrun.state.session.feeder import Feeder
-from zrun.state.session.script_loader import ScriptLoader, check_split
+from zrun.state.session.script_loader import ScriptLoader
+from zrun.state.session.split_check import check_split
 from zrun.state.session.stream_pass import StreamPass
 from zrun.watch.objects.digests import sampled_digest
 from zrun.watch.objects.global_states import preserve_states
@@ -94,6 +97,8 @@ class DataLoaderFeeder(Feeder):
         self._expected_batch: _NextBatch | None = None
         """The batch that was next at the save. It is set in a resumed epoch, until the pass has come to it."""
         self._has_compared_ranks = False
+        self._digest = CheckGuard("the check of the data's order", context.warn).wrap(sampled_digest)
+        """Returns the digest of a batch's indices, or of a stream's batch. After an error, it returns None."""
 
         self._resizer = Resizer(context)
         """Moves the position if the global batch has changed since the save."""
@@ -142,7 +147,7 @@ class DataLoaderFeeder(Feeder):
     def _compare_loaders(self) -> None:
         """Check the ranks' lengths, adopt rank 0's name for the data, and note whether all have the same seeds."""
         name = self._data.fingerprint()
-        seeds = sampled_digest([torch.initial_seed(), self._shuffle.order_state.state_dict()["generators"]])
+        seeds = self._digest([torch.initial_seed(), self._shuffle.order_state.state_dict()["generators"]])
         names, lengths, all_seeds = zip(*self._ranks.gather([name, self.length, seeds]), strict=True)
         if len(set(lengths)) > 1 and self._data.can_skip_by_index:
             raise UsageError(
@@ -150,7 +155,7 @@ class DataLoaderFeeder(Feeder):
                 "all ranks must run the same steps; use a DistributedSampler, or truncate to the shortest",
             )
         self._fingerprint: str = names[0]
-        self._shuffle.is_seeded_equally = len(set(all_seeds)) == 1
+        self._shuffle.is_seeded_equally = seeds is not None and len(set(all_seeds)) == 1
 
     def _report_unsaved_state(self) -> None:
         if self._data.overrides_iter:
@@ -352,8 +357,12 @@ class DataLoaderFeeder(Feeder):
         if self._begun_epoch == self.epoch:
             return
         self._begun_epoch = self.epoch
+        restored = rng.capture() if self.batch_index else None
+        is_repeated = self.generators.begin_epoch(self.epoch, is_resumed=restored is not None)
         self.begin_epoch(self.epoch)
         self._data.set_epoch(self.epoch)
+        if is_repeated and restored is not None:
+            rng.apply(restored)
 
     def after_step(self, step: int) -> None:
         if not self.has_next(self.epoch):
@@ -445,7 +454,10 @@ class DataLoaderFeeder(Feeder):
         if self._data.can_skip_by_index:
             # "next" is the position of the next batch and a digest of its indices, or None at the end of the epoch.
             _, indices_digest = current_pass.state_dict()["next"] or (None, None)
-            check_split(self._context, self._ranks, self._replica, indices_digest, batch)
+            guard = CheckGuard("the comparison of the ranks' batches", self._context.warn)
+            rank_digests = self._ranks.gather([self._replica.rank, indices_digest, guard.call(sampled_digest, batch)])
+            with guard:  # even without this rank's batch, the indices can be compared
+                check_split(self._context, self._replica.size, rank_digests)
 
     def _advance(self) -> None:
         self._ordinal += 1
@@ -533,7 +545,9 @@ class DataLoaderFeeder(Feeder):
 
         seed_of_position = self._seeding.read_seeds(self.epoch, self._replica.rank)
         order_seeds = self._seeding.order_seeds(self.epoch)
-        return EpochPlan(self.batch_index, quarantined, seed_of_position, order_seeds, on_order, self._on_position)
+        return EpochPlan(
+            self.batch_index, quarantined, seed_of_position, order_seeds, on_order, self._on_position, self._digest
+        )
 
     def _on_position(self, position: int, content: Any) -> None:
         """Note that the pass has come to a position, and clear `_expected_batch` if the saved batch is there."""
@@ -541,5 +555,6 @@ class DataLoaderFeeder(Feeder):
             # Skipping to the saved batch counts as progress, so that it is not taken for a hang.
             self._context.report_progress()
         expected = self._expected_batch
-        if expected is not None and expected.position == position and expected.digest == sampled_digest(content):
+        # A batch without a digest is not known to differ.
+        if expected is not None and expected.position == position and self._digest(content) in {expected.digest, None}:
             self._expected_batch = None

@@ -10,11 +10,12 @@ After each step, `complete_step` counts it, and `end_step` is the safe point at 
 last step, `end_step` comes only after the rest of the outer body, so that a save includes the effects of that code.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from types import FrameType
 from typing import Any
 
 from zrun.core.errors import UsageError
+from zrun.core.guard import CheckGuard
 from zrun.core.ipc.heartbeat import Phase
 from zrun.state.session.call_sites import call_site
 from zrun.state.session.loop import END_OF_DATA, Loop, Stage
@@ -35,6 +36,9 @@ class EpochLoop:
         """Whether `epochs` has entered the Loop, and so has to exit it."""
         self.count = ResumedCount(loop.context, resumed=False)
         """Warns if the script counts the batches of a resumed epoch from 0. Each epoch gets a new one."""
+        self._count_guard = CheckGuard("the check of the script's batch count", loop.context.warn)
+        self._check_count: Callable[[], object] | None = None
+        """The guarded check of `count`, in a resumed epoch."""
 
     def epochs(self, epochs: int | range) -> Iterator[int]:
         loop = self._loop
@@ -47,7 +51,8 @@ class EpochLoop:
 
         loop.require_unused("epochs")
         if loop.stage is Stage.CREATED:  # the script has no `with Session(...)`
-            loop.run_state.report_early_reads()  # reads of `run.state` so far have missed the saved values
+            with CheckGuard("the check of early reads of run.state", loop.context.warn):
+                loop.run_state.report_early_reads()  # reads so far have missed the saved values
             loop.enter()
             self._must_exit_loop = True
 
@@ -64,7 +69,7 @@ class EpochLoop:
         self._batches = None
         if batches is None:
             raise UsageError("batches() must be called once per epoch, inside `for epoch in run.epochs(…):`")
-        check_enumerate(self._loop.context, caller)
+        self._count_guard.call(check_enumerate, self._loop.context, caller)
         self.count.batches_call = caller.f_code.co_filename, caller.f_lineno
         length = self._loop.feeder.length
         start = self._loop.feeder.position[1]
@@ -92,7 +97,7 @@ class EpochLoop:
                 )
 
             if loop.in_step:  # the script left the inner loop early
-                loop.complete_step(self.count.check)
+                loop.complete_step(self._check_count)
             feeder.require_equal_steps(loop.step)
             feeder.end_epoch(epoch, loop.step)
 
@@ -112,6 +117,8 @@ class EpochLoop:
         repeated = RepeatedPrologue(loop.context, loop.train_state, loop.run_state) if resumed else None
         self._batches = self._run_batches(epoch, repeated)
         self.count = ResumedCount(loop.context, resumed=resumed)
+        self._check_count = self._count_guard.wrap(self.count.check) if resumed else None
+        loop.feeder.generators.begin_epoch(epoch, is_resumed=resumed)
         loop.feeder.begin_epoch(number)
 
     def _end_epoch_after_break(self, epoch: int, step_before_epoch: int) -> None:
@@ -138,7 +145,7 @@ class EpochLoop:
 
             while has_next_batch and (batch := loop.begin_step()) is not END_OF_DATA:
                 yield batch
-                loop.complete_step(self.count.check)
+                loop.complete_step(self._check_count)
                 if has_next_batch := loop.feeder.has_next(epoch):
                     loop.training.end_step(last=False)
         except (Exception, SystemExit, KeyboardInterrupt) as error:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import torch
 
+from zrun.core.guard import CheckGuard
 from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.restart.models.byte_view import view_of
 from zrun.state.components import rng
@@ -32,6 +33,8 @@ from zrun.watch.rank.set_up_seeds import SetUpSeeds
 
 _RECORD_KEY: Final = "rng/session"
 """Where a save has what `resume` needs besides the states. Releases up to 0.8.0 have not written it."""
+_EPOCH_KEY: Final = "rng/epoch-start"
+"""Where a save has the generators of its epoch's start. Releases up to 0.9.0 have not written it."""
 _LOOP_START: Final = 0
 """The step number from which an unseeded generator's seed is derived. No real step has it."""
 _MODULES: Final = {"python": "random", "numpy": "numpy.random", "torch": "torch"}
@@ -49,6 +52,13 @@ class Generators(rng.RngState):
         """Neither the job nor a saved state has chosen the mode."""
         self._torch_seed: int | None = None
         """The seed that torch has got here, because the script had given it none."""
+        self.passed_generators: dict[str, torch.Generator] = {}
+        """The script's own generators that it has passed to the Session, by name."""
+        self._epoch_start: dict[str, Any] = {}
+        """The "states" and the "passed" generators' states with which the "epoch" has begun. Empty if unknown.
+
+        Its "replicas" and "digests" are for `_was_equal`.
+        """
 
     @property
     def is_derived(self) -> bool:
@@ -85,9 +95,9 @@ class Generators(rng.RngState):
         self._start_digests = _digests(self._own_states(rng.capture(), self._device_index()))
         """A digest of each generator at the loop's start."""
         rank_digests = [digests for digests, _ in ranks.gather_distinct(self._start_digests)]
-        self._seeded_alike = {
-            name for name in self._start_digests if len({digests.get(name) for digests in rank_digests}) == 1
-        }
+        seed_counts = {name: len({digests.get(name) for digests in rank_digests}) for name in self._start_digests}
+        self._seeded_alike = {name for name, count in seed_counts.items() if count == 1}
+        self._seeded_apart = {name for name, count in seed_counts.items() if count == self._context.world_size}
 
     def _seed_unseeded(self) -> None:
         """Seed by replica what the script has not seeded. For a later Session of this process, that stays unseeded."""
@@ -117,14 +127,19 @@ class Generators(rng.RngState):
 
     def _warn_if_seeded_alike(self, ranks: Consensus) -> None:
         """Collective."""
+        guard = CheckGuard("the comparison of the ranks' seeds", self._context.warn)
+        gathered = ranks.gather_on_rank_zero([self.rank, guard.call(self._describe_script_seeds) or []])
+        if ranks.rank == 0:
+            guard.call(self._compare_script_seeds, gathered)
+
+    def _describe_script_seeds(self) -> list[list[Any]]:
+        """Return the name and a digest of each generator that the script has seeded."""
         digests = _digests(self._own_states(rng.capture(), self._device_index()))
         digests["torch"] = torch.initial_seed()  # the set-up may have drawn more numbers on one rank
         unseeded = self._find_unseeded()
-        own_seeds = [[name, digest] for name, digest in digests.items() if name not in unseeded]
-        gathered = ranks.gather_on_rank_zero([self.rank, own_seeds])
-        if ranks.rank != 0:
-            return
+        return [[name, digest] for name, digest in digests.items() if name not in unseeded]
 
+    def _compare_script_seeds(self, gathered: list[Any]) -> None:
         seeds_by_replica = {(name, digest, replica) for replica, seeds in gathered for name, digest in seeds}
         if len({(name, digest) for name, digest, _ in seeds_by_replica}) < len(seeds_by_replica):
             self._context.warn(
@@ -152,6 +167,31 @@ class Generators(rng.RngState):
             own_states["device"] = states["cuda"][device_index]
         return own_states
 
+    def begin_epoch(self, epoch: int, *, is_resumed: bool) -> bool:
+        """Record the generators before the script's code at the top of an epoch, such as the choice of a subset.
+
+        If the epoch `is_resumed`, first return them to the saved record, so that this code draws as it did before.
+        Returns whether there was one. The caller must then put the restored states back before the next step.
+        """
+        if self.is_derived:
+            return False
+        is_repeated = is_resumed and self._epoch_start.get("epoch") == epoch
+        if is_repeated:
+            self._apply_own(self._epoch_start["states"])
+            for name, state in self._epoch_start["passed"].items():
+                if name in self.passed_generators:
+                    self.passed_generators[name].set_state(state)
+
+        states = self._own_states(rng.capture(), self._device_index())
+        self._epoch_start = {
+            "epoch": epoch,
+            "states": states,
+            "passed": {name: generator.get_state() for name, generator in self.passed_generators.items()},
+            "replicas": self._replicas,
+            "digests": _digests(states),
+        }
+        return is_repeated
+
     # Saving and restoring
 
     def save(self, shards: list[Shard], values: dict[str, Any]) -> None:
@@ -165,6 +205,8 @@ class Generators(rng.RngState):
             "unseeded": self.is_torch_unseeded,
             "persistent": self._other_loaders.running(),
         }
+        if self._epoch_start:
+            flatten_into(_EPOCH_KEY, self._epoch_start, shards, values)
 
     def resume(self, source: CheckpointReader) -> list[str]:
         """Restore the generators and return warnings. This must be the last action of a restore."""
@@ -179,6 +221,7 @@ class Generators(rng.RngState):
         saved_index = record.get("device", index if source.same_world else 0)
 
         is_resized = not source.same_world or record.get("replicas", self._replicas) != self._replicas
+        self._epoch_start = self._read_epoch_start(source, is_resized=is_resized)
         has_same_devices = saved_index == index and len(states.get("cuda", ())) == len(device_generators())
         if is_resized:
             warnings = self._resume_resized(source, self._own_states(states, saved_index))
@@ -189,6 +232,23 @@ class Generators(rng.RngState):
         self._torch_seed = torch.initial_seed() if record.get("unseeded") else None
         return warnings
 
+    def _read_epoch_start(self, source: CheckpointReader, *, is_resized: bool) -> dict[str, Any]:
+        """Return the saved record. After a resize, it has only the generators that were equal on all ranks.
+
+        Rank 0 may draw for all and broadcast the result. So it also keeps those that no other rank has to match.
+        """
+        # The tensors are copied, because those of a snapshot may be views of memory that the next one overwrites.
+        record: dict[str, Any] = decode(
+            source.values.get(_EPOCH_KEY, {}), lambda name: source.read_whole_tensor(name).clone()
+        )
+        if not record or not is_resized:
+            return record
+
+        is_whole_first_replica = self.rank == 0 and self._replicas == self._context.world_size
+        unshared = self._seeded_alike | self._seeded_apart if is_whole_first_replica else set()
+        names = [name for name in record["states"] if name in unshared or self._was_equal(name, source, _EPOCH_KEY)]
+        return record | {field: {name: record[field][name] for name in names} for field in ("states", "digests")}
+
     def _resume_resized(self, source: CheckpointReader, saved_states: dict[str, Any]) -> list[str]:
         """Continue each generator that was equal on all ranks, and give the others new seeds.
 
@@ -196,21 +256,21 @@ class Generators(rng.RngState):
         those of one replica, stay equal. If that state is the same everywhere, the saved ones have parted during the
         training, and each replica gets its own seed.
         """
-        continued = {name: state for name, state in saved_states.items() if self._was_equal(name, source)}
+        continued = {name: state for name, state in saved_states.items() if self._was_equal(name, source, _RECORD_KEY)}
         for name, digest in self._start_digests.items():
             if name not in continued:
                 replica = self.rank if name in self._seeded_alike else 0
                 _seed(name, sample_seed(digest, source.manifest.step, replica))
         return self._apply_own(continued)
 
-    def _was_equal(self, name: str, source: CheckpointReader) -> bool:
-        record = source.manifest.values.get(_RECORD_KEY)
+    def _was_equal(self, name: str, source: CheckpointReader, key: str) -> bool:
+        record = source.manifest.values.get(key)
         if record is None:
             return name in self._seeded_alike
         # A single replica cannot show that a generator is meant to be equal across replicas.
         if record["replicas"] == 1 and name not in self._seeded_alike:
             return False
-        rank_records = [values.get(_RECORD_KEY, record) for values in source.manifest.values.get(RANKS, {}).values()]
+        rank_records = [values.get(key, record) for values in source.manifest.values.get(RANKS, {}).values()]
         return all(other["digests"].get(name) == record["digests"].get(name) for other in rank_records)
 
     def _apply_own(self, own_states: dict[str, Any]) -> list[str]:

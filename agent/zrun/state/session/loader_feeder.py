@@ -18,6 +18,7 @@ import torch
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId, ordinal_of
 from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.guard import CheckGuard
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.state.components import rng
@@ -53,7 +54,7 @@ class LoaderFeeder(Feeder):
         self._script_seed = torch.initial_seed()
         loader.attach(replica.rank, replica.size, self._context.part(RunSeed).value)
         if self._rank == 0:
-            for remark in loader.remarks():
+            for remark in CheckGuard("the check of the sampler's cost", self._context.warn).call(loader.remarks) or ():
                 self._context.warn(remark)
         return {"data": loader.fingerprint(), "global_batch": loader.global_batch, "order": loader.order}
 

@@ -10,6 +10,7 @@ The script's lines lead to these methods of Loop:
 """
 
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import IntEnum
@@ -39,12 +40,14 @@ from zrun.state.saves.state_saver import StateSaver
 from zrun.state.session import optimizer_settings
 from zrun.state.session.components import Components
 from zrun.state.session.feeder import Feeder
+from zrun.state.session.finite_weights import has_finite_weights
 from zrun.state.session.run_seed import RunSeed
 from zrun.state.session.run_state import RunState
 from zrun.state.session.updates import Updates
 from zrun.watch.errors import report
 from zrun.watch.objects.indices import describe_indices
 from zrun.watch.pytorch.backward_loss import record_for_session, stop_recording_for_session
+from zrun.watch.pytorch.loss_sums import SessionLosses
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.device_steps import DeviceSteps
@@ -106,8 +109,8 @@ class Loop:
         """Holds the metrics of `run.report()` until the device has computed them."""
         self._metrics = recorder_of(context)
         self._loss_guard = Guard("recording the loss", context.warn)
-        self._has_reported_loss = False
-        """Until the loop has reported a training loss, zrun records one as for a plain loop."""
+        self._backward_losses: SessionLosses | None = None
+        """Set from the loop's start until it reports a training loss. Meanwhile, zrun records one itself."""
         self._data = context.part(StepData)
         """Records which samples each step has got."""
 
@@ -176,6 +179,8 @@ class Loop:
 
     def _choose_seed(self) -> None:
         self._seed.choose(self._ranks, self._previewed)
+        if self.rank == 0:
+            Guard("the check of the script's seed", self.context.warn).call(self._seed.mention_default, self._previewed)
 
     def _attach_data(self, *, epoch_loop: bool) -> dict[str, Any]:
         """Tell the feeder which part of the data this rank reads. Return the data's part of the fingerprint."""
@@ -195,6 +200,7 @@ class Loop:
         self._rng.begin(self._ranks, replica, self.train_state.model_device(), self.feeder.dataloader)
         if not self._rng.is_derived:
             self.train_state.streams = self._rng
+            self._rng.passed_generators = self.train_state.passed_generators()
         return fingerprint
 
     def _resume(self, fingerprint: dict[str, Any], total: int | None, strategy: str) -> None:
@@ -254,7 +260,8 @@ class Loop:
         self.training.begin(StepSource.SESSION, self.step)
         self.training.add_saver(self.saver)
         with self._loss_guard:
-            record_for_session(sees_updates=self._sees_updates())
+            self._backward_losses = SessionLosses(partial(has_finite_weights, weakref.ref(self.train_state)))
+            record_for_session(self._backward_losses, sees_updates=self._sees_updates())
         if context.heartbeat is not None:
             context.device_steps = Guard("device step tracking", context.warn).call(
                 DeviceSteps,
@@ -422,9 +429,9 @@ class Loop:
 
     def report(self, metrics: dict[str, Any]) -> None:
         # A report outside the loop, such as the loss before the training, says nothing of the steps.
-        if not self._has_reported_loss and self.stage is Stage.LOOPING and any(map(is_training_loss, metrics)):
-            self._has_reported_loss = True
-            self._loss_guard.call(stop_recording_for_session)
+        if self._backward_losses is not None and self.stage is Stage.LOOPING and any(map(is_training_loss, metrics)):
+            self._backward_losses.last_recorded_step = self.training.step
+            self._backward_losses = None
         # Metrics are for the agent and the loss monitor. A script that runs without zrun may have neither.
         if self.context.heartbeat is not None or self._losses.active:
             self._reports.submit(self.step, metrics)

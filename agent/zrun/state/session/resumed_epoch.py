@@ -14,12 +14,14 @@ from typing import Any
 
 import torch
 
+from zrun.core.guard import CheckGuard
 from zrun.restart.verify.results import Risk
 from zrun.state.components import rng
 from zrun.state.components.inner_optimizers import load_component
 from zrun.state.components.train_state import TrainState
 from zrun.state.session.call_sites import CallSite, only_iterates_batches, only_tests
 from zrun.state.session.run_state import RunState
+from zrun.watch.objects.digests import version_of
 from zrun.watch.rank.context import RankContext
 
 
@@ -37,16 +39,17 @@ class RepeatedPrologue:
         self._run_state_copy = run_state.copy()
         self._state_dict_copies = [(owner, _copied(owner.state_dict())) for owner in train_state.stateful.values()]
         self._group_copies = [_copied(group | {"params": None}) for group in self._train_state.param_groups()]
-        self._versions = self._live_versions()
+        self._guard = CheckGuard("the check of the code before run.batches()", context.warn)
+        self._versions = self._guard.call(self._live_versions)
         # With `rng: stream`, the generators are not seeded at each step, so repeated draws would shift all later ones.
         self._rng = rng.capture() if train_state.streams is not None else None
 
     def _live_versions(self) -> list[int]:
         """Return torch's counts of the in-place changes to each parameter."""
         parameters = self._train_state.parameters().values()
-        return [parameter._version for parameter in parameters if not parameter.is_inference()]  # noqa: SLF001
+        return list(map(version_of, parameters))
 
-    def undo(self) -> None:
+    def _check_weights(self) -> None:
         if self._versions != self._live_versions() or len(self._group_copies) != len(self._train_state.param_groups()):
             self._context.report_risk(
                 Risk.INEXACT_RESUME,
@@ -54,6 +57,8 @@ class RepeatedPrologue:
                 "run it only `if run.batch_index == 0`",
             )
 
+    def undo(self) -> None:
+        self._guard.call(self._check_weights)
         for owner, state_dict in self._state_dict_copies:
             load_component(owner, state_dict)
         for group, saved in zip(self._train_state.param_groups(), self._group_copies, strict=False):

@@ -17,6 +17,7 @@ from zrun.state.components.imported import IMPORTED
 from zrun.state.components.progress import Progress
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.set_up_seeds import SetUpSeeds
 
 _SEED_LIMIT: Final = 1 << 31
 """A Loader hands the seed to the script's sampler, which may pass it to NumPy. That rejects 2**32 and more."""
@@ -40,6 +41,19 @@ class RunSeed:
         """Choose the seed, given the state that the run is about to restore. Collective."""
         if not self._context.settings.seed:
             self.of_script = ranks.broadcast_from_rank_zero(self._choose_and_store(saved) if ranks.rank == 0 else None)
+
+    def mention_default(self, saved: Progress | None) -> None:
+        """Say, as a new run begins, if neither the job nor the script has replaced the launcher's seed of 0."""
+        context = self._context
+        if context.attempt > 1 or (saved is not None and saved.strategy != IMPORTED):
+            return
+        set_up = context.part(SetUpSeeds)
+        has_default = set_up.seeds.get("torch") == 0 and set_up.has_torch_seed(torch.default_generator)
+        if has_default and not context.settings.seed_explicit:
+            context.say(
+                "the script has not seeded torch, so every run of it gets seed 0 and the same random numbers; "
+                "for independent runs, give each its own `--set seed=N`"
+            )
 
     def loop_ended(self) -> None:
         """Keep a later Session of this process from taking the seed of this one's last step for the script's."""

@@ -11,10 +11,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from zrun.core.errors import UsageError
 from zrun.state.data import loader_parts
 from zrun.state.data.sampler_state import has_state_dict, inner_streams
-from zrun.watch.objects.digests import sampled_digest
-from zrun.watch.rank.consensus import Consensus
-from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.mesh import DataParallel
 
 _KNOWN_LOADERS: Final = ("torch.", "torchdata.")
 
@@ -82,26 +78,3 @@ class ScriptLoader:
             owners += [part for part in nested_parts if part is not None and all(part is not known for known in owners)]
             if callable(getattr(owner, "set_epoch", None)):
                 owner.set_epoch(epoch)
-
-
-def check_split(
-    context: RankContext, ranks: Consensus, replica: DataParallel, next_indices: int | None, batch: Any
-) -> None:
-    """Check that the sampler splits the data by data-parallel rank. Collective.
-
-    Ranks that hold parts of one model replica must read the same samples, and different replicas should not.
-    `replica.rank` numbers this rank's replica, and `replica.size` is the number of replicas. `next_indices` is a digest
-    of the indices that follow `batch`, or None at the end of the epoch.
-    """
-    rank_digests = ranks.gather([replica.rank, next_indices, sampled_digest(batch)])
-    # Each replica must contribute exactly one pair. A further pair means that its ranks have different indices.
-    if len({(data_rank, indices) for data_rank, indices, _ in rank_digests}) > replica.size:
-        raise UsageError(
-            "the DataLoader gives different samples to ranks that hold parts of one model replica",
-            "pass the data-parallel size and rank to the sampler: DistributedSampler(num_replicas=..., rank=...)",
-        )
-
-    # Equal indices alone prove nothing, because each rank may have a dataset of its own. So compare the batch too.
-    are_identical = next_indices is not None and len({(indices, content) for _, indices, content in rank_digests}) == 1
-    if are_identical and replica.size > 1 and ranks.rank == 0:
-        context.warn("all ranks train on the same batches; give the DataLoader a DistributedSampler")

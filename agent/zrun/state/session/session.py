@@ -335,7 +335,7 @@ class Session:
 
         Any rank may call it, and it is not collective. Inside the loop it does not wait for the accelerator: a tensor
         is read once the device has computed it. Until the loop reports a training loss, zrun records the scalars on
-        which it calls `backward()`.
+        which it calls `backward()`. It checks them for NaN in any case.
 
         Args:
             **metrics: Numbers or one-element tensors. `data.on_bad_loss` checks the one named `loss`.

@@ -16,7 +16,6 @@ from zrun.state.data.passes import END, EpochPlan
 from zrun.state.data.seeding import PrivateRng
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.progress import RereadProgress
-from zrun.watch.objects.digests import sampled_digest
 
 
 class StreamPass:
@@ -113,7 +112,7 @@ class StreamPass:
         the loop in the middle of a step.
         """
         return {
-            "next": self._fetched_ahead and [self._fetched_ahead[0], sampled_digest(self._fetched_ahead[1])],
+            "next": self._plan.identify(self._fetched_ahead),
             "streams": self._cursor.state_dict(_seek_position(self._script_position), self._script_position),
         }
 

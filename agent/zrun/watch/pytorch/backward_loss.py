@@ -1,5 +1,7 @@
 """Records a loop's loss from the scalars that it calls `backward()` on, unless it reports a loss itself.
 
+Those of a Session are still checked for NaN then, because it may report as rarely as once per epoch.
+
 The value of an update is the sum of those scalars since the previous update, which is what its gradient belongs to.
 For a loop that divides by the number of its accumulation steps, that is the mean loss.
 
@@ -21,7 +23,7 @@ from zrun.core.hooks.table import Kind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.metrics.losses import BACKWARD_LOSS
 from zrun.watch.pytorch.loss_scaling import LossScaling, is_loss
-from zrun.watch.pytorch.loss_sums import LossSums
+from zrun.watch.pytorch.loss_sums import LossSums, SessionLosses
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.rank.reports import Reports
@@ -49,7 +51,8 @@ class BackwardLoss:
         self._steps = optimizer_steps_of(rank)
         self._recorder = recorder_of(rank)
         self._guard = Guard("recording the loss", rank.warn)
-        self._reports = Reports(LossSums(rank).deliver)
+        self._sums = LossSums(rank)
+        self._reports = Reports(self._sums.deliver)
 
         self.scaling = LossScaling(self._is_recording)
         """Maps a loss that was multiplied by a loss scale, as by GradScaler, back to the unscaled one."""
@@ -60,7 +63,7 @@ class BackwardLoss:
         self.listener: Callable[[torch.Tensor], None] | None = None
         """While it is set, it gets each unscaled loss. A Session sets it for some steps."""
         self._follows_session = False
-        """A Session's loop is running, and has reported no loss yet."""
+        """A Session's loop is running."""
         self._sums_over_steps = False
         """The Session's updates can be seen, so the sum stays open over the steps that only accumulate gradients."""
 
@@ -72,12 +75,13 @@ class BackwardLoss:
         self._entered_update: int | None = None
         """The update whose `optimizer.step()` has begun most recently."""
 
-    def follow_session(self, *, sees_updates: bool) -> None:
+    def follow_session(self, session: SessionLosses, *, sees_updates: bool) -> None:
         self._follows_session = True
         self._sums_over_steps = sees_updates
+        self._sums.session = session  # kept after the loop, since the device may deliver its last losses later
 
     def leave_session(self) -> None:
-        """Stop recording, and drop the open sum. So a script that reports in each step gets no second curve."""
+        """Stop recording, and drop the open sum."""
         self._follows_session = False
         self._sums_over_steps = False
         if self._summed_update is not None:
@@ -175,6 +179,7 @@ class BackwardLoss:
                     self.listener(scalars[BACKWARD_LOSS].detach())
 
         if self._training.source is StepSource.OPTIMIZERS:
+            self._sums.session = None
             self.backward_count += 1
             if not self._training.step:
                 # Many backward passes without a step suggest an optimizer that zrun cannot see.
@@ -245,10 +250,10 @@ def listen_for_losses(listener: Callable[[torch.Tensor], None] | None) -> None:
         loss.scaling.scaled_losses.clear()
 
 
-def record_for_session(*, sees_updates: bool) -> None:
+def record_for_session(session: SessionLosses, *, sees_updates: bool) -> None:
     """Record a Session's loss from now on. Unless zrun `sees_updates`, each step counts as one update."""
     for loss in _installed:
-        loss.follow_session(sees_updates=sees_updates)
+        loss.follow_session(session, sees_updates=sees_updates)
 
 
 def stop_recording_for_session() -> None:

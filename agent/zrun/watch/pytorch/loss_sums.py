@@ -8,6 +8,8 @@ The metric's name says where it is from:
 """
 
 import math
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from zrun.formats.metrics.losses import BACKWARD_LOSS
@@ -15,6 +17,16 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 
 SCALED_LOSS: Final = f"scaled_{BACKWARD_LOSS}"
+
+
+@dataclass(slots=True)
+class SessionLosses:
+    """What the losses of a Session need beyond those of a plain loop."""
+
+    has_finite_weights: Callable[[], bool]
+    """Waits for the device, so it is called only after a loss that is not finite."""
+    last_recorded_step: int | None = None
+    """Set once the loop has reported a training loss. That is its curve, so later steps are only checked."""
 
 
 class LossSums:
@@ -28,7 +40,9 @@ class LossSums:
     """
 
     def __init__(self, rank: RankContext) -> None:
+        self._rank = rank
         self._recorder = recorder_of(rank)
+        self.session: SessionLosses | None = None
         self._sum = 0.0
         self._sum_is_scaled = False
         self._recorded_step = 0
@@ -58,5 +72,15 @@ class LossSums:
             self._updates_in_step = 1
 
         values = {name: value}
-        self._recorder.record_later(step, values)
-        self._recorder.watch(step, values)  # looks for a loss that is not finite
+        session = self.session
+        if session is None:
+            self._recorder.record_later(step, values)
+            self._recorder.watch(step, values)  # looks for a loss that is not finite
+            return
+
+        if session.last_recorded_step is None or step <= session.last_recorded_step:
+            self._recorder.record_later(step, values)
+            if self._rank.drill_tracer is not None:
+                self._rank.drill_tracer.record_losses(step, values)
+        is_discarded = not math.isfinite(value) and session.has_finite_weights()
+        self._recorder.watch_update(step, name, value, is_discarded=is_discarded)

@@ -6,6 +6,9 @@ the agent:
     the process's first streak       at once
     every streak                     after LASTING_STEPS, so that one early overflow does not hide a later divergence
     the end of an announced streak   at the next finite loss
+
+A Session's backward passes are watched beside its reports, which may come only once per epoch. The loss of such a pass
+is *discarded* if it is not finite, but the weights still are, as after a step that a loss scaler has skipped.
 """
 
 import math
@@ -43,6 +46,8 @@ class LossWatch:
         """The highest `loss_priority` of any name so far, or 0 before the first loss."""
         self._non_finite: dict[str, int] = {}
         """The watched names whose newest value is not finite, with its step."""
+        self._update_names: set[str] = set()
+        """The names that `watch_update` has got. They are watched whatever their priority."""
         self._streak = _Streak()
         self._finite_step: int | None = None
         """The newest step in which the watched losses were finite."""
@@ -57,10 +62,8 @@ class LossWatch:
         if self._rank.drill_tracer is not None:
             self._rank.drill_tracer.record_losses(step, losses)
 
-        # If a likelier name appears, such as `loss` after `eval_loss`, forget the names that were watched so far.
         if (priority := max(map(loss_priority, losses), default=0)) > self._priority:
-            self._priority = priority
-            self._non_finite = {}
+            self._raise_priority(priority)
         for name, value in losses.items():
             if loss_priority(name) < self._priority:
                 continue
@@ -71,12 +74,39 @@ class LossWatch:
 
         # `values` has a watched loss, and all watched losses are finite now.
         if priority and priority == self._priority and not self._non_finite:
-            self._finite_step = step
-            if self._owes_recovery:
-                self._owes_recovery = False
-                self._rank.note(RankEventKind.LOSS_COURSE, step=step, finite=True)
+            self._count_finite(step)
 
-    def _count_bad(self, step: int, name: str, value: float, *, announce: bool) -> None:
+    def watch_update(self, step: int, name: str, value: float, *, is_discarded: bool) -> None:
+        """Check the loss of the backward passes that belong to one update of a Session."""
+        self._update_names.add(name)
+        if (priority := loss_priority(name)) > self._priority:
+            self._raise_priority(priority)
+
+        # Without a reported loss, only a lasting streak of discarded ones can show that the training has stalled.
+        if not math.isfinite(value) and (not is_discarded or priority == self._priority):
+            self._count_bad(step, name, value, announce=True, only_lasting=is_discarded)
+            return
+
+        self._non_finite.pop(name, None)
+        # An epoch's mean is NaN if one discarded loss was. It must not stand for all steps until the next report.
+        for other_name, bad_step in list(self._non_finite.items()):
+            if other_name not in self._update_names and step - bad_step >= LASTING_STEPS:
+                del self._non_finite[other_name]
+        if not self._non_finite:
+            self._count_finite(step)
+
+    def _raise_priority(self, priority: int) -> None:
+        """A likelier name has appeared, such as `loss` after `eval_loss`, so forget the reported ones before it."""
+        self._priority = priority
+        self._non_finite = {name: step for name, step in self._non_finite.items() if name in self._update_names}
+
+    def _count_finite(self, step: int) -> None:
+        self._finite_step = step
+        if self._owes_recovery:
+            self._owes_recovery = False
+            self._rank.note(RankEventKind.LOSS_COURSE, step=step, finite=True)
+
+    def _count_bad(self, step: int, name: str, value: float, *, announce: bool, only_lasting: bool = False) -> None:
         """Add a non-finite loss to the current streak, and announce that if it is due."""
         if not self._non_finite:
             self._streak = _Streak(step, name, value)
@@ -87,7 +117,7 @@ class LossWatch:
             streak.length += 1
 
         lasting = is_new_step and streak.length == LASTING_STEPS
-        if announce and (lasting or not self._has_announced_any):
+        if announce and (lasting or not (self._has_announced_any or only_lasting)):
             self._has_announced_any = True
             self._owes_recovery = True
             # Only the announcement of a lasting streak names the last step that had a finite loss.

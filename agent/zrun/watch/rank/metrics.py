@@ -77,6 +77,7 @@ class MetricRecorder:
         # The checks for a loss that is not finite. A method that passed them on would cost a call in every step.
         losses = LossWatch(rank)
         self.watch = losses.watch
+        self.watch_update = losses.watch_update
         self.finite_loss = losses.finite_loss
         self.diverged_at = losses.diverged_at
 
