@@ -192,3 +192,46 @@ def test_a_forked_child_writes_nothing_into_the_heartbeat(make_stage: MakeStage)
     assert [(record.op, record.bytes) for record in stage.heartbeat(0).read_recent_collectives()] == [
         ("all_reduce", 12)
     ]
+
+
+THREADS = """
+import threading, torch, torch.distributed as dist
+torch.set_num_threads(1)
+dist.init_process_group("gloo")
+weight = torch.ones(1, requires_grad=True)
+optimizer = torch.optim.SGD([weight])
+
+def in_thread(function):
+    thread = threading.Thread(target=function)
+    thread.start()
+    thread.join()
+
+def backward():
+    loss = weight.sum()
+    loss.register_hook(lambda _: dist.all_reduce(torch.ones(3)))
+    loss.backward()
+
+def train():
+    optimizer.step()
+    dist.all_reduce(torch.ones(4))
+
+dist.all_reduce(torch.ones(1))
+in_thread(lambda: dist.all_reduce(torch.ones(2)))
+in_thread(backward)
+in_thread(train)
+dist.all_reduce(torch.ones(5))
+"""
+
+
+def test_only_a_thread_that_neither_trains_nor_runs_a_backward_pass_is_in_the_background(make_stage):
+    stage = make_stage(1)
+    stage.script(THREADS)
+    assert stage.launch("train.py").wait() == 0, stage.story()
+    records = stage.heartbeat(0).read_recent_collectives()
+    assert {record.bytes // 4: record.in_background for record in records} == {
+        1: False,
+        2: True,
+        3: False,
+        4: False,
+        5: False,
+    }

@@ -6,11 +6,11 @@ Unused groups are included, because a deadlock across groups can occur in the ve
 import os
 import sys
 import time
-import zlib
 from typing import Final
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.events import RankEventKind
+from zrun.watch.collectives.group_codes import codes_of
 from zrun.watch.collectives.group_timeouts import GroupTimeouts
 from zrun.watch.process.outside_ranks import OutsideRanks
 from zrun.watch.rank.context import RankContext
@@ -48,20 +48,20 @@ class GroupReporter:
             timeouts = self.timeouts.of(group)
             if self._reported.get(name) != timeouts:
                 self._reported[name] = timeouts
-                code = zlib.crc32(name.encode())  # the number by which the heartbeat block refers to this group
                 actual_s, under_torchrun_s = timeouts
                 if group.size() > self._rank.world_size:
                     self._rank.part(OutsideRanks).watch(os.getpid())
                 has_all_ranks = group.size() == self._rank.world_size
-                self._rank.note(
-                    RankEventKind.GROUP,
-                    code=code,
-                    name=name,
-                    whole=has_all_ranks,
-                    timeout_s=actual_s,
-                    limit_s=under_torchrun_s,
-                    libraries=self.timeouts.creating_packages.get(name, []),
-                )
+                for code in set(codes_of(group)):
+                    self._rank.note(
+                        RankEventKind.GROUP,
+                        code=code,
+                        name=name,
+                        whole=has_all_ranks,
+                        timeout_s=actual_s,
+                        limit_s=under_torchrun_s,
+                        libraries=self.timeouts.creating_packages.get(name, []),
+                    )
 
         self._group_count = len(groups)
         self._checked_at = now

@@ -7,11 +7,13 @@ keeps the Work that the backend returns.
 To see when the rank has left a collective, the Works are checked at the next collective, at the end of a step, and
 every 50 ms unless another thread holds the GIL. Each group has its own queue, so a collective that stays pending does
 not hold up those of other groups. An error disables the recorder, and never reaches the script.
+
+A collective is in the *background* if another thread than the training's has called it, as an asynchronous save does.
+The main thread and autograd's threads always belong to the training.
 """
 
 import os
 import threading
-import zlib
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -25,6 +27,7 @@ from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.group_position import POINT_TO_POINT
 from zrun.core.ipc.heartbeat import OP_CODE, OPS
+from zrun.watch.collectives.group_codes import GroupCodes, codes_of
 from zrun.watch.collectives.operator_arguments import OperatorSignature, accelerator_of, bytes_in
 from zrun.watch.collectives.operators import OPERATORS
 from zrun.watch.collectives.pending import PendingCollective, never_reports_completion
@@ -49,8 +52,8 @@ class Recorder:
         # The dispatcher passes groups and Works as boxed script objects. `unbox` returns the ordinary Python object.
         self._unbox_group = ProcessGroup.unbox
         self._unbox_work = Work.unbox
-        self._group_codes: dict[str, int] = {}
-        """By group name, the number that stands for the group in the heartbeat."""
+        self._group_codes: dict[str, GroupCodes] = {}
+        """By group name, the numbers that stand for the group in the heartbeat."""
 
         key = torch._C.DispatchKey.BackendSelect  # noqa: SLF001
         self._lower_keys = torch._C._dispatch_keyset_full_after(key)  # noqa: SLF001
@@ -73,6 +76,7 @@ class Recorder:
     def _reset(self, rank: RankContext) -> None:
         self._rank = rank
         self._pid: int = os.getpid()
+        self._main_thread = threading.main_thread().ident
         self.markers = Markers()
         """Follows the collectives on a device, which the host only enqueues."""
         self._pending: dict[tuple[int, bool], deque[PendingCollective]] = {}
@@ -122,9 +126,9 @@ class Recorder:
             return None
 
         name = group.group_name
-        group_code = self._group_codes.get(name)
-        if group_code is None:
-            group_code = self._group_codes[name] = zlib.crc32(name.encode())
+        codes = self._group_codes.get(name)
+        if codes is None:
+            codes = self._group_codes[name] = codes_of(group)
 
         # `tensors` are the operator's arguments before its group. Each is a tensor or a nested list of tensors.
         size = bytes_in(tensors[0])
@@ -133,21 +137,29 @@ class Recorder:
             device = None
 
         on_device = device is not None
+        group_code = codes.device if on_device else codes.host
+        in_background = threading.get_ident() != self._main_thread and not self._serves_training()
         is_point_to_point = OPS[op] in POINT_TO_POINT
         # Markers count the collectives of a whole group, and a send or receive involves only two of its ranks.
         if not is_point_to_point:
-            self.markers.enqueue(group_code, op, size, device)
+            self.markers.enqueue(group_code, op, size, device, in_background=in_background)
 
         with self._lock:
             # First remove the earlier collectives that are over.
-            self._leave(at_boundary=True)
+            self._leave(at_boundary=not in_background)
             # A collective on a device is only enqueued, so even a synchronous call does not block the host.
             sequence = heartbeat.enter_collective(
-                op, group_code, size, blocking=blocking and not on_device, on_device=on_device
+                op, group_code, size, blocking=blocking and not on_device, in_background=in_background
             )
             collective = PendingCollective(sequence, op, group_code, on_device=on_device)
             self._pending.setdefault((group_code, is_point_to_point), deque()).append(collective)
         return collective
+
+    def _serves_training(self) -> bool:
+        """Return whether this thread takes the training's steps, or runs a backward pass."""
+        training = self._rank.training
+        is_in_backward = torch._C._current_graph_task_id() != -1  # noqa: SLF001 - no public name
+        return is_in_backward or (training is not None and training.in_training_thread())
 
     def _on_return(self, collective: PendingCollective, work: Any) -> None:
         """Record that the backend has returned. `work` is None if it returned no Work or raised."""

@@ -7,7 +7,7 @@ none, and holding one keeps its tensors allocated.
 
 import threading
 from collections import defaultdict, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import torch
@@ -31,6 +31,8 @@ class _Marker:
 class _Group:
     newest: DevicePosition | None = None
     markers: deque[_Marker] = field(default_factory=deque)
+    in_background: bool = False
+    """Another thread than the training's has called the newest collective."""
 
 
 class Markers:
@@ -47,7 +49,9 @@ class Markers:
         self._device: torch.device | None = None
         self._lock = threading.Lock()
 
-    def enqueue(self, code: int, op: int, size: int, device: torch.device | None) -> None:
+    def enqueue(
+        self, code: int, op: int, size: int, device: torch.device | None, *, in_background: bool = False
+    ) -> None:
         """Count a collective on group `code`, and record a marker unless it runs on the host (`device` is None)."""
         with self._lock:
             group = self._groups[code]
@@ -55,6 +59,7 @@ class Markers:
             sequence = before.sequence + 1
             op_since = before.op_since if op == before.op else sequence  # where this run of equal operations began
             group.newest = DevicePosition(code, sequence, op, size, op_since)
+            group.in_background = in_background
 
         if device is None:
             return
@@ -80,19 +85,23 @@ class Markers:
     def positions(self) -> list[DevicePosition] | None:
         """The device's position on each group that has markers; None during a graph capture."""
         with self._lock:
-            groups = [(group.newest, list(group.markers)) for group in self._groups.values() if group.markers]
-        if any(map(is_capturing, {marker.stream for _, markers in groups for marker in markers})):
+            groups = [replace(group, markers=group.markers.copy()) for group in self._groups.values() if group.markers]
+        if any(map(is_capturing, {marker.stream for group in groups for marker in group.markers})):
             return None
 
         positions = []
-        for newest, markers in groups:
+        for group in groups:
+            newest = group.newest
+            markers = group.markers
             assert newest is not None
             pending = next((marker for marker in markers if not marker.event.query()), None)
+            # Another thread may have a stream of its own, so its markers do not show that the training stands still.
+            holds_up_training = not group.in_background
             if pending is None:
                 positions.append(newest)
             elif pending is markers[0] and len(markers) >= _MAX_MARKERS:
                 # Even the oldest retained marker is pending, so the true position is unknown.
-                positions.append(newest._replace(pending=True))
+                positions.append(newest._replace(pending=holds_up_training))
             else:
-                positions.append(pending.before._replace(pending=True))
+                positions.append(pending.before._replace(pending=holds_up_training))
         return positions

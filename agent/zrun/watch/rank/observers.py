@@ -23,6 +23,8 @@ class TrainingProgress(Protocol):
     @property
     def uses_framework(self) -> bool: ...
 
+    def in_training_thread(self) -> bool: ...
+
 
 class StepTracer(Protocol):
     """Records each step for `zrun drill`, which tests a job's recovery from faults. Implemented in trace.py."""

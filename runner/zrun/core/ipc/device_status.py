@@ -27,7 +27,7 @@ class DevicePosition(NamedTuple):
     op_since: int
     """All of the group's collectives from this sequence number on had the same `op`."""
     pending: bool = False
-    """The host has enqueued a later one."""
+    """The training has enqueued a later one."""
 
 
 class DeviceStatus(NamedTuple):

@@ -7,6 +7,7 @@ coordinator.
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from itertools import takewhile
 from typing import Any, Final
 
@@ -18,6 +19,14 @@ POINT_TO_POINT: Final = frozenset({"send", "recv", "recv_any_source"})
 """These involve only two ranks, so they do not advance the group's sequence number."""
 _SIZES_FOLLOW: Final = -1
 """A marker in the list of numbers that `GroupPosition.pack` returns."""
+
+
+class Background(IntEnum):
+    """Whether another thread than the training's has called a collective, as for an asynchronous save."""
+
+    NO = 0
+    FINISHED = 1
+    PENDING = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +59,8 @@ class GroupPosition:
     """On a device: the sizes of the collectives just before this one, newest first. They may still be running."""
     previous: "GroupPosition | None" = None
     """The group's collective before this one. `pack` leaves it out, because a report has a separate field for it."""
+    background: Background = Background.NO
+    """On the host, a rank is never inside a collective in the background, because its training goes on beside that."""
 
     def back_to(self, sequence: int) -> "GroupPosition":
         """Return the position as it was at `sequence`, which is this collective or an earlier one of the same `op`.
@@ -69,7 +80,8 @@ class GroupPosition:
     def pack(self) -> list[int]:
         """Encode the position for the wire, as [group, sequence, op, bytes, inside] and a tail.
 
-        `inside` is 0 outside the collective, 1 inside it, and 2 if the caller is also blocked. The tails are:
+        `inside` is 0 outside the collective, 1 inside it, and 2 if the caller is also blocked. `background` is added to
+        it in units of 4. The tails are:
 
             on the host                              nothing
             on the host, with `oldest_unfinished`    the five numbers of that position
@@ -77,7 +89,7 @@ class GroupPosition:
             on a device, with `earlier_bytes`        same_op_from_sequence, _SIZES_FOLLOW, *earlier_bytes
         """
         inside = 2 if self.is_inside_collective and self.is_caller_blocked else int(self.is_inside_collective)
-        numbers = [self.group, self.sequence, OPS.index(self.op), self.bytes, inside]
+        numbers = [self.group, self.sequence, OPS.index(self.op), self.bytes, inside + 4 * self.background]
         if self.on_device:
             numbers.append(self.same_op_from_sequence)
             if self.earlier_bytes:
@@ -96,7 +108,8 @@ class GroupPosition:
         if not 0 <= op < len(OPS):
             raise ValueError(f"unknown collective {op}")
 
-        position = cls(group, sequence, OPS[op], size, is_inside_collective=bool(inside), is_caller_blocked=inside > 1)
+        background, inside = divmod(inside, 4)
+        position = cls(group, sequence, OPS[op], size, bool(inside), inside > 1, background=Background(background))
         # The second number of a host's tail is a sequence number, which is never negative like the marker.
         is_on_device = len(tail) == 1 or tail[1:2] == [_SIZES_FOLLOW]
         if is_on_device:
@@ -126,15 +139,23 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
         13         B       5                yes
 
     Its position in A is #8, with #7 as `oldest_unfinished`. It is not inside #8, because a later collective has ended.
+
+    A collective in the background only advances its group's position. Such groups come before those of the training.
     """
     positions = {group: GroupPosition(group, 0, "none", 0, is_inside_collective=False) for group in sorted(groups)}
     # `left_at` is 0 until a collective has finished.
-    newest_finished = max((record.sequence for record in records if record.left_at), default=0)
+    newest_finished = max(
+        (record.sequence for record in records if record.left_at and not record.in_background), default=0
+    )
 
     # By group, among the records so far: the first unfinished collective, and the latest, finished or not.
     oldest_unfinished: dict[int, GroupPosition] = {}
     previous: dict[int, GroupPosition] = {}
     for record in records:
+        if record.in_background:
+            positions[record.group] = _position_in_background(record)
+            continue
+
         is_inside = record.sequence > newest_finished
         is_blocked = is_inside and record.blocking
         position = GroupPosition(record.group, record.group_sequence, record.op, record.bytes, is_inside, is_blocked)
@@ -150,7 +171,14 @@ def positions_in(records: Sequence[CollectiveRecord], groups: Iterable[int]) -> 
         positions[record.group] = replace(position, previous=previous.get(record.group))
         if record.op not in POINT_TO_POINT:
             previous[record.group] = replace(position, oldest_unfinished=None)
-    return positions
+    return dict(sorted(positions.items(), key=lambda item: not item[1].background))
+
+
+def _position_in_background(record: CollectiveRecord) -> GroupPosition:
+    background = Background.FINISHED if record.left_at else Background.PENDING
+    return GroupPosition(
+        record.group, record.group_sequence, record.op, record.bytes, is_inside_collective=False, background=background
+    )
 
 
 def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) -> GroupPosition:
@@ -159,6 +187,7 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
     sizes = {record.group_sequence: record.bytes for record in records if (record.group, record.op) == (at.group, op)}
     # Go back from the previous collective until one is of another operation, or is no longer recorded.
     earlier_sequences = takewhile(sizes.__contains__, range(at.sequence - 1, 0, -1))
+    newest = next((record for record in reversed(records) if record.group == at.group), None)
     position = GroupPosition(
         at.group,
         at.sequence,
@@ -167,5 +196,7 @@ def position_on_device(at: DevicePosition, records: Sequence[CollectiveRecord]) 
         is_inside_collective=False,
         on_device=True,
         same_op_from_sequence=at.op_since,
+        # The host has only enqueued it. Whether the device still waits in it follows from the other ranks' positions.
+        background=Background.FINISHED if newest is not None and newest.in_background else Background.NO,
     )
     return replace(position, earlier_bytes=tuple(sizes[sequence] for sequence in earlier_sequences))

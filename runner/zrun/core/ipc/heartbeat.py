@@ -101,7 +101,7 @@ COLL_OP: Final = 300
 COLL_GROUP_SEQ: Final = 304
 """The newest collective's sequence number in its group, which is comparable across the group's ranks."""
 COLL_IN_BACKGROUND: Final = 312
-"""1 if the newest collective runs on the host, for another thread than the training's."""
+"""1 if another thread than the training's has called the newest collective."""
 
 # The rank's metrics, as JSON with a lock and a length. METRICS_MAX is a size, not an offset.
 METRICS_LOCK: Final = 320
@@ -148,8 +148,10 @@ RING_AT: Final = 2048
 assert ORDER_REASON_AT + ORDER_REASON_SIZE <= RING_AT
 RING_SLOTS: Final = 64
 SLOT_SIZE: Final = 64
-RING: Final = struct.Struct("<QQddQIBBHQ")
-"""sequence, bytes, entered at, left at (0 while inside), sequence in its group, group, op, blocking, module, step."""
+RING: Final = struct.Struct("<QQddQIBBHQ?")
+"""One collective: sequence, bytes, entered at, left at (0 while inside), sequence in its group, group, op, blocking,
+module, step, and whether it is in the background.
+"""
 SLOT_LEFT_AT: Final = 24
 """The offset of `left at` within a slot."""
 MAX_MODULES: Final = 0xFFFF

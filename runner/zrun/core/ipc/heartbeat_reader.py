@@ -83,7 +83,7 @@ class HeartbeatState:
     is_step_printed: bool = False
     """The agent has read the step from the output, through `watchdog.log_pattern`."""
     has_left_newest_collective: bool = False
-    """The rank has left its newest collective, though an older one of another group may still be pending."""
+    """The training has left its newest collective. An older one, or one in the background, may still be pending."""
     meeting_position: MeetingPosition | None = None
     """The rank's position in zrun's own exchanges among all ranks."""
 
@@ -93,6 +93,7 @@ class HeartbeatState:
 
     @property
     def in_collective(self) -> bool:
+        """Whether the training is inside a collective. Those in the background do not count."""
         return self.collectives_entered > self.collectives_finished and not self.has_left_newest_collective
 
 
@@ -114,6 +115,8 @@ class CollectiveRecord:
     """The caller is blocked until the collective completes."""
     module: int = 0
     """The number of the sharded module that it serves, or 0."""
+    in_background: bool = False
+    """Another thread than the training's has called it, as for an asynchronous save."""
 
 
 class HeartbeatReader:
@@ -146,8 +149,13 @@ class HeartbeatReader:
         done = self._u64(layout.COLL_DONE)
         entered = self._u64(layout.COLL_SEQ)
         newest_slot = layout.RING_AT + (entered % layout.RING_SLOTS) * layout.SLOT_SIZE
-
+        has_left_newest = self._f64(newest_slot + layout.SLOT_LEFT_AT) > 0.0
         op = block[layout.COLL_OP]
+        if entered > done and block[layout.COLL_IN_BACKGROUND]:
+            awaited = self._awaited_by_training()
+            has_left_newest = awaited is None
+            op = op if awaited is None else layout.OP_CODE[awaited.op]
+
         phase = block[layout.PHASE]
         name = bytes(block[layout.PHASE_NAME : layout.PHASE_NAME + layout.PHASE_NAME_LEN])
 
@@ -186,7 +194,7 @@ class HeartbeatReader:
             device_status=self._device_status(),
             device_step=self._u64(layout.DEVICE_STEP),
             gpu_memory=self._gpu_memory(),
-            has_left_newest_collective=self._f64(newest_slot + layout.SLOT_LEFT_AT) > 0.0,
+            has_left_newest_collective=has_left_newest,
             time_account=unpack_accounts(self._read_unlocked(layout.TIME_ACCOUNT, RECORD.size)).get(rank),
             loader=self._loader(),
             meeting_position=MeetingPosition(
@@ -195,6 +203,11 @@ class HeartbeatReader:
                 bool(block[layout.COLL_IN_BACKGROUND]),
             ),
         )
+
+    def _awaited_by_training(self) -> CollectiveRecord | None:
+        """Return the newest collective outside the background, unless that has ended."""
+        records = [record for record in self.read_recent_collectives() if not record.in_background]
+        return records[-1] if records and not records[-1].left_at else None
 
     def _read_unlocked(self, at: int, size: int) -> bytes:
         """Read a record that has no lock, and again if it changes. It is written at most a few times per step."""
@@ -243,7 +256,7 @@ class HeartbeatReader:
         """Yield the records in these slots whose sequence number is above `after`. An unused slot has number 0."""
         for at in range(start, start + slots * layout.SLOT_SIZE, layout.SLOT_SIZE):
             fields = layout.RING.unpack_from(self._map, at)
-            seq, size, entered, left, group_seq, group, op, blocking, module, step = fields
+            seq, size, entered, left, group_seq, group, op, blocking, module, step, in_background = fields
             if seq > after:
                 name = layout.OPS[op] if op < len(layout.OPS) else "other"
                 yield CollectiveRecord(
@@ -257,6 +270,7 @@ class HeartbeatReader:
                     group_sequence=group_seq,
                     blocking=bool(blocking),
                     module=module,
+                    in_background=in_background,
                 )
 
     # Requests to the rank

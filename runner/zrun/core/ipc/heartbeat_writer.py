@@ -10,7 +10,6 @@ import functools
 import json
 import mmap
 import os
-import threading
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -71,8 +70,6 @@ class HeartbeatWriter:
 
         self._progress = 0
         self._meetings = 0
-        self._meeting_thread = threading.get_ident()
-        """The training thread, taken to be the last that has entered one of zrun's own exchanges (a *meeting*)."""
         self._coll_seq = 0
         self._group_seqs: dict[int, int] = {}
         """The number of collectives entered in each process group. `_coll_seq` counts those of all groups."""
@@ -247,7 +244,6 @@ class HeartbeatWriter:
 
         `channel` numbers the connections that it uses. It is 0 if a rank may leave before all have arrived.
         """
-        self._meeting_thread = threading.get_ident()
         self.record_progress()
         layout.U32.pack_into(self._map, layout.MEETING_CHANNEL, channel)
         self.raise_flag(layout.Flag.MEETING)
@@ -264,7 +260,7 @@ class HeartbeatWriter:
     # modulo 64.
 
     def enter_collective(
-        self, op: int, group: int, size: int, *, blocking: bool = False, on_device: bool = False
+        self, op: int, group: int, size: int, *, blocking: bool = False, in_background: bool = False
     ) -> int:
         """Record arrival at a collective; returns its sequence number in this rank, counted from 1."""
         self._coll_seq = sequence = self._coll_seq + 1
@@ -276,8 +272,9 @@ class HeartbeatWriter:
 
         slot = layout.RING_AT + (sequence % layout.RING_SLOTS) * layout.SLOT_SIZE
         # The 0.0 is the time of leaving, which `leave_collective` fills in.
+        module = self.sharded_module_number
         record = layout.RING.pack(
-            sequence, size, now, 0.0, group_seq, group, op, blocking, self.sharded_module_number, self.step()
+            sequence, size, now, 0.0, group_seq, group, op, blocking, module, self.step(), in_background
         )
         self._map[slot : slot + layout.RING.size] = record
         self._unfinished[sequence] = record
@@ -286,9 +283,7 @@ class HeartbeatWriter:
         layout.U64.pack_into(self._map, layout.COLL_BYTES, size)
         layout.U32.pack_into(self._map, layout.COLL_GROUP, group)
         layout.U8.pack_into(self._map, layout.COLL_OP, op)
-        # Another thread's collective runs in the background of the training. One on a device never counts as such,
-        # because there autograd's threads start collectives on behalf of the training thread.
-        self._map[layout.COLL_IN_BACKGROUND] = not on_device and threading.get_ident() != self._meeting_thread
+        self._map[layout.COLL_IN_BACKGROUND] = in_background
         layout.F64.pack_into(self._map, layout.COLL_ENTERED_AT, now)
         layout.U64.pack_into(self._map, layout.COLL_SEQ, sequence)
         return sequence

@@ -21,7 +21,7 @@ class MeetingPosition(NamedTuple):
     channel: int = 0
     """The channel of the meeting that the rank is in, or 0."""
     collective_in_background: bool = False
-    """The rank's newest collective runs on the CPU for a background thread, such as that of an asynchronous save."""
+    """The rank's newest collective runs for a background thread, such as that of an asynchronous save."""
 
 
 @contextmanager
