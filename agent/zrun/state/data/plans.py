@@ -11,6 +11,7 @@ from zrun.core.batches.batch_id import BatchId
 from zrun.formats.batches.order import Order
 from zrun.state.data.sampling import Key
 from zrun.state.data.shares import Cut
+from zrun.watch.objects.indices import KeyedIndices
 
 _BLOCK_SIZE: Final = 4096
 """The number of shuffled positions computed together."""
@@ -54,7 +55,7 @@ class Plans:
         while (plan := self._next_plan()) is not None:
             self._unrequested = None
             self._in_flight.append(plan)
-            yield plan.keys
+            yield KeyedIndices(plan.keys)
 
     def peek_next(self) -> BatchPlan | None:
         return self._in_flight[0] if self._in_flight else self._next_plan()

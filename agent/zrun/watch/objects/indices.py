@@ -14,6 +14,14 @@ class WrappedIndices:
     indices: Any
 
 
+class KeyedIndices(list[list[tuple[int, int, int]]]):
+    """The request of zrun's own Loader: for each micro-batch, the (epoch, index, seed) of its samples."""
+
+    @property
+    def indices(self) -> list[int]:
+        return [index for micro_batch in self for _, index, _ in micro_batch]
+
+
 def describe_indices(indices: Any) -> str | None:
     """Return what a sampler has yielded as a list in JSON, or None if it is not plain data in host memory."""
     try:

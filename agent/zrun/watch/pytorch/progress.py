@@ -12,7 +12,9 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.time_account import Part
 from zrun.watch.observers import Observers
+from zrun.watch.pytorch.awaited_batch import report_awaited_samples
 from zrun.watch.rank.context import RankContext
+from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps import reads
 from zrun.watch.steps.read_listener import PassRecord, ReadListener
 from zrun.watch.steps.training import StepSource
@@ -22,6 +24,7 @@ from zrun.watch.timing.reads import ReadTimer
 def install_data_loader(patches: Patches, rank: RankContext) -> None:
     observers = Observers(patches, rank)
     reads.listen(patches, rank, ReadListener(observers.guard, observe=functools.partial(_read, observers)))
+    script_hooks_of(rank).stall_callbacks.append(functools.partial(report_awaited_samples, rank))
 
 
 def install_read_times(patches: Patches, rank: RankContext) -> None:

@@ -18,6 +18,10 @@ _COMPARED_BATCHES: Final = 16
 """How many batches `_usual_size` looks at."""
 
 
+def describe_samples(indices: list[Any]) -> str:
+    return f"{'sample' if len(indices) == 1 else 'samples'} {format_list(indices, _MAX_LISTED)}"
+
+
 class StepData:
     """Holds the micro-batches of the current step, and the steps at which the last two epochs began.
 
@@ -75,7 +79,7 @@ class StepData:
         numbers = [number for _, number in self._micro_batches if number is not None]
         phrases = []
         if indices:
-            phrases.append(f"{'sample' if len(indices) == 1 else 'samples'} {format_list(indices, _MAX_LISTED)}")
+            phrases.append(describe_samples(indices))
         if numbers:
             share = "" if self.data_parallel_rank is None else f"share {self.data_parallel_rank} of "
             phrases.append(share + describe_stream_batches(numbers))

@@ -37,6 +37,7 @@ class PassRecord:
     in_training_thread: bool = False
     is_evaluation: bool = True
     """Gradients are off, or the rank is in the phase `eval`. Only the other reads can be training data."""
+    is_being_read: bool = False
     indices: Any = None
     """The indices of the batch that is being read, or was just read. None for a stream, and while they are unknown."""
     indices_in_workers: dict[int, Any] = field(default_factory=dict)

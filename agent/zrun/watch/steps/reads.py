@@ -98,6 +98,11 @@ class Reads:
             self._wrappers.pop(target).remove()
         return sorted(patches_by_listener, key=lambda listener: ORDER.index(patches_by_listener[listener].feature.name))
 
+    def passes_being_read(self) -> list[PassRecord]:
+        """Return the passes in which a thread is waiting for a batch. Any thread may call this."""
+        records = (self._records.get(iterator) for key in self._records.keyrefs() if (iterator := key()) is not None)
+        return [record for record in records if record is not None and record.is_being_read]
+
     # Following a pass. `_request` and `_read` are the two wrappers, and `original` is torch's method.
 
     def _begin_pass(self, iterator: Any) -> PassRecord:
@@ -194,12 +199,14 @@ class Reads:
                 except Exception as failure:
                     if not guard.absorbs(failure):
                         raise
+            record.is_being_read = True
             outcome = (original(iterator), None)
             return outcome[0]
         except BaseException as error:
             outcome = (None, error)
             raise
         finally:
+            record.is_being_read = False
             try:
                 self._end_read(iterator, record, paused, outcome)
             finally:
@@ -230,4 +237,6 @@ class Reads:
                     raise
 
 
-listen: Final = Reads().listen
+_reads: Final = Reads()
+listen: Final = _reads.listen
+passes_being_read: Final = _reads.passes_being_read

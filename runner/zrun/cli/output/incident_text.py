@@ -151,7 +151,8 @@ def _format_step(incident: IncidentSummary, description: str) -> list[str]:
 
     # Name the failed rank's samples, except after a leak, which ends the job on whichever batch comes next.
     if incident["samples"] and incident["rank"] is not None and incident["growth"] is None:
-        lines.append(row("data", f"rank {incident['rank']} had {incident['samples']}"))
+        verb = "waited for" if incident["class"] == FaultClass.HANG else "had"
+        lines.append(row("data", f"rank {incident['rank']} {verb} {incident['samples']}"))
     return lines
 
 

@@ -35,6 +35,8 @@ class Measurements(TypedDict, total=False):
     """The library function that the rank's stack showed below the user's line."""
     working: bool
     """The rank was computing, or reading or writing files, when the evidence was collected."""
+    awaited_samples: str
+    """`samples 4, 5`, if the rank was waiting for its loader's workers to read those. Otherwise it is empty."""
     timeout_s: float
     """The shortest timeout that the script has given a process group."""
     timeout_libraries: list[str]

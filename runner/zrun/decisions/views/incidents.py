@@ -19,6 +19,7 @@ from zrun.core.states import FaultClass
 from zrun.core.strings.text import map_leaves
 from zrun.decisions.advice.evidence import find_library_call
 from zrun.decisions.events import RankPath, Suspected
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import is_own_error
@@ -112,7 +113,7 @@ def incident_summary(
             "inside": find_library_call(incident) if growth is None else None,
             "phase": failure.phase if failure else None,
             "after_step": _after_step(job, failure) if failure else None,
-            "samples": failure.data["samples"] if failure and failure.data else None,
+            "samples": _samples(failure, relevant_hang) if failure else None,
             "first_incident": incident.first_incident,
             "description": description,
             "details": details,
@@ -147,6 +148,13 @@ def _frames(failure: Failure) -> list[str]:
     if is_own_error(failure):
         return excerpt_of_own_error(failure.traceback, failure.where)
     return excerpt(failure.traceback, where=failure.where)
+
+
+def _samples(failure: Failure, hang: Suspected | None) -> str | None:
+    """Return the samples that the rank had, or those of the batch on which its loader worker has deadlocked."""
+    if hang is not None and hang.stall is not None and hang.stall.activity is Activity.LOCKED:
+        return failure.measurements.get("awaited_samples") or None
+    return failure.data["samples"] if failure.data else None
 
 
 def _after_step(job: Job, failure: Failure) -> int | None:

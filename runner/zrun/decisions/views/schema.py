@@ -273,7 +273,7 @@ class IncidentFields(_FaultClassKey):
     after_step: NotRequired[int | None]
     """The last completed step, if the rank was outside its steps."""
     samples: NotRequired[str | None]
-    """What `rank` was training on: `samples 4, 5` or `batch 7 of the stream`."""
+    """What `rank` was training on, or awaited from a deadlocked worker: `samples 4, 5` or `batch 7 of the stream`."""
     first_incident: NotRequired[int | None]
     """The id of the incident in which the same bug first came, if that shows the bug's step or batch better."""
 
