@@ -114,6 +114,15 @@ def test_a_stuck_loader_shows_its_workers_line_in_the_report_the_evidence_and_th
 
 
 @pytest.mark.long
+def test_a_worker_that_deadlocks_twice_on_one_batch_fails_the_job_and_its_samples_are_named(make_job):
+    job = make_job(str(SCRIPTS / "stuck_sample.py"))
+    job.start()
+    assert job.finish(240) != 0, job.story()
+    assert [incident["samples"] for incident in job.verdict["incidents"]] == ["samples 137, 139, 141, 143"] * 2
+    assert "rank 1 waited for samples 137, 139, 141, 143" in job.output()
+
+
+@pytest.mark.long
 def test_a_rank_asleep_in_a_loop_without_an_optimizer_is_named_and_ended(make_job: MakeJob) -> None:
     job = make_job(str(SCRIPTS / "no_steps.py"), extra=PATIENT)
     assert job.run() == 0, job.story()

@@ -61,7 +61,7 @@ def is_healthy(cluster: Cluster, job: JobRecord, current: AttemptRecord) -> bool
     summary = summarize_rows(blocks)
     if summary is None:
         return False
-    if watch.hang_detector.is_well(summary.no_progress_s, summary.step_s, summary.step):
+    if watch.hang_detector.is_well(summary.no_progress_s, summary.step_s, summary.step, now):
         return True
     # `is_well` never accepts the warm-up, which is the attempt's first few steps, because their times are not typical.
     # As long as the ranks make progress there, a full check every WARMUP_CHECK_S is enough.

@@ -53,7 +53,7 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     journaled = job.event_summary.suspected
     if event.cleared:  # a withdrawal is new only while there is a suspicion to withdraw
         return journaled is not None
-    if journaled is None:
+    if journaled is None or job.event_summary.is_watch_interrupted:
         return True
 
     # The texts and durations change with time, so only the substance is compared.

@@ -14,6 +14,7 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.slowness import check_stragglers, report_findings
 from zrun.coordinator.stop_deadline import check_deadline, check_unknown_deadline
 from zrun.coordinator.suspicions import by_rank, clear_suspicion, is_new, with_context
+from zrun.coordinator.watch_gaps import follow_reports, is_out_of_sight
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow
@@ -45,9 +46,13 @@ def check_job(cluster: Cluster, job: JobRecord, *, hurried: bool = False) -> Non
     if current is None or job.state.stage not in TRAINING | LEAVING:
         return
     # A large attempt gets the full check only if the quick one leaves a doubt.
-    if len(current.nodes) >= LARGE_NODES:
-        if hurried or not quick_check.is_due(job, cluster.clock.now()):
-            return
+    is_large = len(current.nodes) >= LARGE_NODES
+    if is_large and (hurried or not quick_check.is_due(job, cluster.clock.now())):
+        return
+
+    cluster.pipeline.report_interruption(job)
+    follow_reports(job, current, cluster.node_table)
+    if is_large:
         if quick_check.is_healthy(cluster, job, current):
             return
         job.watchdog_state.fully_checked_at = cluster.clock.now()
@@ -79,7 +84,8 @@ def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) ->
 
     node_of_rank = {row.rank: node for node, node_rows in rows_by_node.items() for row in node_rows}
     heartbeats = _Heartbeats(list(rows_by_node), rows, node_of_rank, reports)
-    _detect_hangs(cluster, job, current, detector, heartbeats, now)
+    if not is_out_of_sight(job, now):
+        _detect_hangs(cluster, job, current, detector, heartbeats, now)
     # The journal may hold a suspicion from before the coordinator's restart, which this detector has not confirmed.
     if detector.active_suspicion is None and now - watch.detector_started_at >= SETTLED_S:
         clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")

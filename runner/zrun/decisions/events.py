@@ -290,6 +290,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     cleared: bool = False
     blind_s: float = 0.0
     """Seconds without progress when the event was emitted."""
+    was_all_work: bool = False
+    """With `cleared`: the suspects have worked throughout the pause."""
     busy: bool = False
     """A suspect appears to be working (file I/O, a save, an evaluation), so it is reported but gets more time."""
     confidence: str = ""
@@ -341,6 +343,16 @@ class Suspended(_Event, frozen=True, tag="Suspended"):
 
     attempt: int
     stopped: bool
+
+
+class WatchInterrupted(_Event, frozen=True, tag="WatchInterrupted"):
+    """zrun has not seen the suspects of a hang for `seconds`, so its wait for them rests until they are reported again.
+
+    The coordinator or an agent has not run, as when the whole job is suspended, or the two have lost contact.
+    """
+
+    attempt: int
+    seconds: float
 
 
 class Command(_Event, frozen=True, tag="Command"):
@@ -463,6 +475,7 @@ Event = (
     | Suspected
     | RollCalled
     | Suspended
+    | WatchInterrupted
     | Command
     | DurationOver
     | CoordinatorStarted

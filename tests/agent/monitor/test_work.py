@@ -10,6 +10,7 @@ import pytest
 from tests.e2e.conftest import until
 
 from zrun.agent.monitor.blocked_threads import is_locked, waits_for_file_system
+from zrun.agent.monitor.process_sample import time_suspended
 from zrun.agent.monitor.sampler import MainThread, Sampler, Totals
 from zrun.agent.monitor.work import WorkMeter
 from zrun.core.host import procfs
@@ -170,3 +171,15 @@ def test_a_thread_in_uninterruptible_sleep_counts_as_blocked(tmp_path):
             fifo.write_bytes(b"")
         rank.stdout.readline()
         assert not waits_for_file_system(rank.pid)
+
+
+@pytest.mark.parametrize(("per_second", "is_work"), [({"cpu_s": 0.2}, True), ({"network": 8000}, False)])
+def test_a_suspension_ends_neither_work_nor_steady_traffic(per_second, is_work):
+    def totals_after(ran_s, suspended_s=0):
+        return totals(ran_s + suspended_s, **{name: rate * ran_s for name, rate in per_second.items()})
+
+    meter = WorkMeter(totals_after(0))
+    for second in range(1, 20):
+        meter.record(totals_after(second), disturbed=False)
+    meter.record(totals_after(20, 600), disturbed=False, suspended_s=time_suspended(601))
+    assert (meter.works, meter.has_steady_traffic) == (is_work, not is_work)

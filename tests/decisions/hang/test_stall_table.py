@@ -110,15 +110,45 @@ def test_a_long_save_gets_one_line_and_no_incident_and_the_next_gets_no_line(kin
     assert job.train(MINUTE).stall(kind, Phase.SAVE, lasts_s=25 * MINUTE).lines == []
 
 
-@pytest.mark.parametrize(
-    ("kind", "phase"), [("idle", Phase.SAVE), ("kernel", Phase.EVAL), ("first-collective", Phase.SETUP)]
-)
-def test_earlier_work_in_a_phase_does_not_delay_the_naming_of_a_hang_but_earns_its_wait(kind, phase):
-    job = job_in(phase, "plain", 2)
-    job.stall("busy", phase, lasts_s=5 * MINUTE)
-    outcome = job.stall(kind, phase)
+def test_earlier_work_in_a_phase_does_not_delay_the_naming_of_an_idle_rank_but_earns_its_wait():
+    job = aged()
+    job.stall("busy", Phase.SAVE, lasts_s=5 * MINUTE)
+    outcome = job.stall("idle", Phase.SAVE)
     assert outcome.named_s <= MINUTE
     assert 10 * MINUTE < outcome.ended_s <= 15 * MINUTE
+
+
+@pytest.mark.parametrize(
+    ("kind", "phase"),
+    [("kernel", Phase.STEP), ("locked", Phase.STEP), ("kernel", Phase.EVAL), ("first-collective", Phase.SETUP)],
+)
+def test_earlier_work_lengthens_no_wait_for_a_kernel_or_a_lock(kind, phase):
+    job = job_in(phase, "plain", 2)
+    job.stall("busy", phase, lasts_s=8 * MINUTE)
+    outcome = (job if phase is Phase.SETUP else job.train(30 * MINUTE)).stall(kind, phase)
+    assert outcome.named_s <= MINUTE
+    assert outcome.ended_s == pytest.approx(job_in(phase, "plain", 2).stall(kind, phase).ended_s, abs=2)
+
+
+def test_work_that_zrun_has_ended_lengthens_no_wait_for_a_kernel():
+    job = aged()
+    assert job.stall("busy").ended_s < NEVER
+    assert job.restart().train(60 * MINUTE).stall("kernel").ended_s <= 3 * MINUTE
+
+
+def test_a_pause_that_was_partly_idle_lengthens_the_wait_for_a_kernel():
+    job = aged()
+    job.stall("idle", lasts_s=3 * MINUTE, works_s=MINUTE)
+    assert job.train(30 * MINUTE).stall("kernel").ended_s == pytest.approx(9 * MINUTE, rel=0.06)
+
+
+@pytest.mark.parametrize(("kind", "is_certain"), [("blocked", True), ("driver", False)])
+def test_only_evidence_puts_a_blocked_rank_in_a_file_system(kind, is_certain):
+    job = aged()
+    outcome = job.stall(kind)
+    assert outcome.ended_s == pytest.approx(job.bare_s, abs=5)
+    assert ("blocked in a file system" in outcome.lines[0]) is is_certain
+    assert ("GPU's driver" in outcome.lines[0]) is not is_certain
 
 
 def test_a_save_that_works_and_then_waits_is_suspected_only_the_first_time():
@@ -176,10 +206,62 @@ def test_a_survived_pause_earns_three_times_its_length(kind, pause_s):
 def test_pauses_that_zrun_has_ended_earn_three_times_their_length_up_to_ten_minutes():
     job = aged("session")
     ends = []
-    for _ in range(5):
+    for number in range(5):
+        job.line = f"train.py:{number}"
         ends.append(job.stall("idle").ended_s)
         job.restart().train(10 * MINUTE)
     assert ends == pytest.approx([33, 98, 295, 600, 600], rel=0.1)
+
+
+def ends_at_one_place(job, kind, count=4):
+    ends = []
+    for _ in range(count):
+        ends.append(job.stall(kind).ended_s)
+        job.restart().train(70 * MINUTE)
+    return ends
+
+
+@pytest.mark.parametrize(
+    ("loop", "ranks", "timeout_s", "minutes"),
+    [
+        ("session", 1, None, [0.55, 30, 90, 90]),
+        ("trainer", 2, 7200.0, [15, 30, 90, 90]),
+        ("trainer", 2, 2400.0, [15, 30, 40, 40]),
+        ("session", 2, None, [0.55, 10, 10, 10]),
+    ],
+)
+def test_a_stall_that_returns_at_its_place_gets_30_and_then_90_minutes(loop, ranks, timeout_s, minutes):
+    ends = ends_at_one_place(aged(loop, ranks, timeout_s=timeout_s), "idle")
+    assert ends == pytest.approx([MINUTE * wanted for wanted in minutes], rel=0.06)
+
+
+def test_another_library_function_below_the_same_line_is_another_place():
+    job = aged("session", 1)
+    ends_at_one_place(job, "idle", count=1)
+    job.call = "library.other"
+    assert job.stall("idle").ended_s < 2 * MINUTE
+
+
+@pytest.mark.parametrize("kind", ["kernel", "locked", "batch"])
+def test_a_kernel_a_lock_or_a_batch_gets_no_more_time_at_its_place(kind):
+    ends = ends_at_one_place(aged("session", timeout_s=7200.0), kind)
+    assert ends == pytest.approx([33, 98, 295, 600], rel=0.1)
+
+
+@pytest.mark.parametrize(("loop", "ranks"), [("session", 2), ("trainer", 2), ("trainer", 1), ("plain", 1)])
+def test_a_worker_that_deadlocks_on_the_same_batch_gets_no_longer_than_the_first_time(loop, ranks):
+    job = aged(loop, ranks)
+    step = job.step
+    first_s = job.stall("locked").ended_s
+    job.restart().train(0.4 * (step - job.step))
+    job.step = step
+    assert job.stall("locked").ended_s <= max(first_s + 1, 47 * (loop == "session"))
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_sessions_requests_get_the_time_of_a_wait_on_purpose(ranks):
+    job = aged("session", ranks)
+    assert job.stall("requests").ended_s == pytest.approx(min(bare_s(job), 30 * MINUTE), abs=2)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

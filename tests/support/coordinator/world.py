@@ -48,7 +48,7 @@ class World:
         self.journal = Memory()
         self.file_writer = FileWriter(self.log)
         self.folder = folder
-        self.spec = JobSpec(name="toy", run=["x.py"], nproc_per_node=2, **{"restart": Restart(lease_s=3.0), **spec})
+        self.spec = JobSpec(name="toy", run=["x.py"], **{"nproc_per_node": 2, "restart": Restart(lease_s=3.0), **spec})
         self.cluster = self.fresh()
         startup.begin(self.cluster)
         submit_job(self.cluster, Submitted("toy-0001", spec_to_dict(self.spec), str(folder)))
@@ -75,6 +75,11 @@ class World:
         self.cluster.check_progress()
         self.cluster.handle_commit(len(self.journal.entries))
         return [e.event for e in self.journal.entries[before:]]
+
+    def receive(self) -> None:
+        """Take what the coordinator has sent. It closes the link of an agent that never does."""
+        while not self.link.outgoing_frames.empty():
+            self.link.outgoing_frames.get_nowait()
 
     def pass_time(self, seconds: float, *, report: dict[str, Any] | None = None) -> list[Event]:
         """Sweeps at their pace, with a report a second if one is given."""

@@ -32,6 +32,8 @@ AT_CREATION = {"unconnected", "idle-absentee", "busy-absentee"}
 WAITS = {
     "locked": Wait.LOCKED,
     "blocked": Wait.BLOCKED,
+    "driver": Wait.UNINTERRUPTIBLE,
+    "requests": Wait.TRAFFIC,
     "server": Wait.LISTENS,
     "child": Wait.CHILD,
     "joins": Wait.JOINS,
@@ -65,6 +67,8 @@ class StallingJob:
         self.play = running(spec_of(watchdog=self.watchdog))
         self.job = self.play.job
         self.step = self.saved_step = 0
+        self.line = LINE
+        self.call = "library.call"
         self.detector = None
         self._begin_attempt()
 
@@ -140,7 +144,8 @@ class StallingJob:
         self.detector.deliberate_waits = waits
         by_rank = {row.rank: row for row in rows}
         for event in self.detector.check_ranks(by_rank, self.play.now, {}, {}, self._resumed_step, {}, positions):
-            self.play.given(replace(event, where=None if event.on_device else LINE))
+            where = None if event.on_device else self.line
+            self.play.given(replace(event, where=where, calls={event.ranks[0]: self.call}))
 
     def _row(self, rank, phase, age_s, flags=0, *, collectives=10, cpu=0.0):
         step = 0 if phase is Phase.SETUP else self.step
@@ -163,7 +168,7 @@ class StallingJob:
         elif kind not in {"link", "first-collective"}:
             positions[last] = [_reached(1, 9)]
         if kind not in ON_DEVICE:
-            flags = (F.ACTIVE if works else 0) | (F.IN_LOADER if kind == "locked" else 0)
+            flags = (F.ACTIVE if works else 0) | (F.IN_LOADER if kind in {"locked", "batch"} else 0)
             # The tracker's burst shows in the CPU use of a single report.
             cpu = 1.0 if kind == "busy" else 0.3 * (int(age_s) % 15 == 0)
             rows[last] = self._row(last, phase, age_s, flags, collectives=9, cpu=cpu)

@@ -11,6 +11,7 @@ from typing import Final
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor.sampler import Sampler, Totals, has_new_child, transferred
 from zrun.core.ipc.heartbeat import Flag
+from zrun.decisions.hang.gaps import SHORTEST_GAP_S
 
 STILL_S: Final = 0.75
 """A rank is stalled after this long without progress and without entering or leaving a collective."""
@@ -26,6 +27,11 @@ A save or load exceeds this rate; logging from a hung rank's threads does not.
 """
 LEAST_BYTES_PER_S: Final = 1024
 """Heartbeats and polls stay below this rate."""
+
+
+def time_suspended(elapsed_s: float) -> float:
+    """Return for how long the agent has not run between two measurements, which are normally a second apart."""
+    return elapsed_s - 1.0 if elapsed_s > SHORTEST_GAP_S else 0.0
 
 
 @dataclass(slots=True)
@@ -68,6 +74,8 @@ class ProcessSample:
             self.totals = sampler.read(worker, rank_pids, now, in_full=is_stalled or has_script_ended)
             # After the script's end, the work of a tracker's threads is what the process stays for, so any sign counts.
             if has_script_ended:
+                if time_suspended(elapsed_s):  # it may have been suspended too, so its idle time starts over
+                    self.worked_at = now
                 self.lingers_actively = is_stalled and (
                     self._poll_data_moved(sampler, still_s) or has_new_child(self.totals.family[1:], now - still_s)
                 )

@@ -8,7 +8,7 @@ from typing import Final
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor import work
 from zrun.agent.monitor.blocked_threads import is_loader_worker, waits_for_file_system
-from zrun.agent.monitor.process_sample import STILL_S
+from zrun.agent.monitor.process_sample import STILL_S, time_suspended
 from zrun.agent.monitor.sampler import Sampler, Totals
 from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.report import Wait
@@ -76,7 +76,8 @@ class Stalls:
             before = stall.meter.latest
             # The shim updates an output file's time, and not its size, while a slow console holds the output back.
             is_held_back = totals.output_stats != before.output_stats and totals.printed_bytes == before.printed_bytes
-            stall.meter.record(totals, disturbed=self._sampler.may_be_dumping(before.at))
+            suspended_s = time_suspended(now - before.at)
+            stall.meter.record(totals, disturbed=self._sampler.may_be_dumping(before.at), suspended_s=suspended_s)
             if is_held_back or self._waits_for_storage(stall, totals.family, now):
                 stall.blocked_at = now
         stall.loader_workers = loader_workers

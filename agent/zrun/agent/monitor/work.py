@@ -46,24 +46,31 @@ class WorkMeter:
         self.latest = first
         self.has_steady_traffic = False
         self._intervals: deque[_Interval] = deque()
+        self._suspended_s = 0.0
+        """The intervals' times leave this out."""
         self._traffic_since = math.inf
         """The first exchange after the last gap."""
         self._quiet_s = 0.0
         self._quiet_bytes = 0
         """The time and the traffic since the last exchange."""
 
-    def record(self, totals: Totals, *, disturbed: bool) -> None:
-        """Add a measurement. `disturbed` says that the rank may have written a dump for the agent since the last."""
+    def record(self, totals: Totals, *, disturbed: bool, suspended_s: float = 0.0) -> None:
+        """Add a measurement. `disturbed` says that the rank may have written a dump for the agent since the last.
+
+        For `suspended_s` of that time the agent has not run. If the rank has not either, its rates have not fallen.
+        """
         before = self.latest
         self.latest = totals
-        while self._intervals and self._intervals[0].ended_at <= totals.at - WINDOW_S:
+        self._suspended_s += suspended_s
+        now = totals.at - self._suspended_s
+        while self._intervals and self._intervals[0].ended_at <= now - WINDOW_S:
             self._intervals.popleft()
 
         # A dump wakes the main thread, and may be written by it. But it prints nothing.
         is_scripts_doing = not disturbed or totals.printed_bytes != before.printed_bytes
         interval = _Interval(
-            ended_at=totals.at,
-            seconds=totals.at - before.at,
+            ended_at=now,
+            seconds=totals.at - before.at - suspended_s,
             cpu_s=max(0.0, totals.cpu_s - before.cpu_s),  # a process may have left the tree with its totals
             file_bytes=0 if disturbed else max(0, totals.file_bytes - before.file_bytes),
             network_bytes=transferred(before.sockets, totals.sockets),

@@ -20,6 +20,7 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.write_queue import WriteQueue
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry
+from zrun.coordinator.watch_gaps import find_interruption
 from zrun.decisions.actions import (
     Action,
     FinishJob,
@@ -96,6 +97,21 @@ class EventPipeline:
 
     def emit(self, job: str | None, event: Event) -> int:
         """Journal an event and return its number. The resulting actions run once it is committed."""
+        # Any event fires the job's due timers. After a suspension, the wait for a hang must be stopped before that.
+        jobs = self._state.unfinished_jobs
+        if job is None:
+            for record in list(jobs.values()):
+                self.report_interruption(record)
+        elif job in jobs:
+            self.report_interruption(jobs[job])
+        return self._append(job, event)
+
+    def report_interruption(self, job: JobRecord) -> None:
+        """Tell a job that waits for a suspected hang if zrun has lost sight of its ranks."""
+        if (event := find_interruption(job, self._state.clock.now())) is not None:
+            self._append(job.id, event)
+
+    def _append(self, job: str | None, event: Event) -> int:
         entry = self._journal.append(job, self._state.clock.now(), event)
         self._pending.append((entry, self._decide(entry)))
         if self.journal_error and not self._journal.shared:

@@ -117,6 +117,8 @@ class WatchdogState:
     stall_lines: dict[int, str] = field(default_factory=dict)
     """The source line of each rank that has made no progress for long."""
 
+    heard_at: float = math.inf
+    """The time of the oldest of the latest reports of the attempt's nodes. watch_gaps.py keeps it."""
     quick_checked_at: float = -math.inf
     """When the quick check for hangs last ran. An attempt with many ranks may skip the full check if that passes."""
     fully_checked_at: float = -math.inf
@@ -169,7 +171,7 @@ class WatchdogState:
             self._slowness = None
         self.group = group
         self.attempt = attempt
-        self.detector_started_at = now
+        self.detector_started_at = self.heard_at = now
         self.straggler_detector = StragglerDetector()
         self.quick_checked_at = self.fully_checked_at = -math.inf
         return self.hang_detector

@@ -32,6 +32,7 @@ from zrun.decisions.events import (
     Suspected,
     Suspended,
     Waits,
+    WatchInterrupted,
 )
 from zrun.wire.findings import Finding, is_new_finding
 from zrun.wire.metrics import BadLoss
@@ -106,6 +107,8 @@ class EventSummary:
     """By attempt and `Finding.key`, whether the finding is over."""
     suspected: Suspected | None = None
     """The suspicion of a hang that has not been cleared, if any."""
+    is_watch_interrupted: bool = False
+    """The machine's wait for that suspicion rests until it is reported again."""
     suspended: bool = False
     rolled: int = 0
     """The newest attempt with a *roll call*: a record of where its ranks were in their collectives when it failed."""
@@ -159,6 +162,9 @@ class EventSummary:
                 self.findings.setdefault(event.attempt, {})[event.finding.key] = event.finding.over
             case Suspected():
                 self.suspected = None if event.cleared else event
+                self.is_watch_interrupted = False
+            case WatchInterrupted():
+                self.is_watch_interrupted = True
             case RollCalled():
                 self.rolled = event.attempt
             case Suspended():

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.ipc.rows import RankRow
+from zrun.decisions.hang.gaps import Gap
 from zrun.decisions.hang.timeouts import FACTOR, PHASE_FLOOR_S, WARM_FLOOR_S, Limit, format_seconds
 
 IDLE_CPU: Final = 0.05
@@ -42,6 +43,9 @@ class CollectiveRate:
             self._collectives = row.collectives_entered
             self._beats += 1
             self._beat_at = now
+
+    def skip(self, gap: Gap) -> None:
+        self._beat_at = gap.skip(self._beat_at)
 
     def limit(self) -> Limit | None:
         """Return how long this rank may idle while others wait, or None after too few collectives."""

@@ -6,33 +6,34 @@ Ending a mere pause loses work, and waiting for a real hang loses time. `find_de
    gets the collective timeout.
 2. Unless the user has set a limit, the wait for an idle suspect is cut: to SHORT_WAIT_S for a stall that a restart
    cures, to the timeout that the waiting ranks have without zrun, and to LONGEST_IDLE_S.
-3. The pauses that the job has seen, and an earlier end at the same step, lengthen the wait again.
+3. The pauses that the job has seen, and an earlier end at the same step or place, lengthen the wait again.
+4. A loader worker that deadlocks on the same batch again gets no longer than the first time.
 
 The *bare* launcher is the one that the user would run without zrun. It ends a stall only if a rank waits for it.
 """
 
 import math
-from collections.abc import Iterator
 from typing import Final
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.resume_point import ResumeKind
-from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected
+from zrun.decisions.hang.earlier_stalls import (
+    ended_without_proof,
+    wait_after_pauses_s,
+    wait_at_place_s,
+    wait_for_same_deadlock_s,
+)
 from zrun.decisions.hang.patience import full_patience_s, is_adaptive, patience_s, restart_patience_s
 from zrun.decisions.hang.stall import Stall
-from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.recovery.stages import is_stage_before_training
-from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.job.state import Job
 
 NEVER: Final = math.inf
 SHORT_WAIT_S: Final = 175.0
 """For a stuck kernel or link, or a locked loader worker. It exceeds InfiniBand's usual retries of about 2 minutes."""
 LONGEST_IDLE_S: Final = 1800.0
-_EARNED_FACTOR: Final = 3.0
-_MOST_EARNED_BY_END_S: Final = 600.0
-"""A pause that zrun has ended may have been a real hang, so it earns no more than this."""
 
 
 def reason_not_to_act(job: Job, event: Suspected) -> str:
@@ -67,12 +68,23 @@ def find_deadline(job: Job, event: Suspected, stall: Stall) -> float:
     elif _may_last_for_ever(job, stall):
         deadline = NEVER
     else:
-        deadline = max(_usual_deadline(job, event, stall), stall.idle_since + _earned_s(job, stall))
-        if any(earlier.step == event.step for earlier in _ended_unproved(job)):
-            deadline = max(deadline, _awaited_for(stall, stall.bare_timeout_s))
-        # zrun's own limit on the wait gives way to what the job has earned. One that the user has set does not.
+        deadline = max(_usual_deadline(job, event, stall), _deadline_after_earlier_stalls(job, event, stall))
+        deadline = min(deadline, stall.began_at + wait_for_same_deadlock_s(job, event, stall))
+        # zrun's own limit on the wait gives way to the job's earlier stalls. One that the user has set does not.
         deadline = min(deadline, timeout_at if stall.limit_is_set else NEVER)
     return min(deadline, _awaited_for(stall, stall.torch_timeout_s))
+
+
+def _deadline_after_earlier_stalls(job: Job, event: Suspected, stall: Stall) -> float:
+    """Return the earliest end that the job's earlier stalls allow."""
+    bare_at = _awaited_for(stall, stall.bare_timeout_s)
+    if any(earlier.step == event.step for _, earlier in ended_without_proof(job)):
+        return_at = bare_at
+    elif wait_s := wait_at_place_s(job, event):
+        return_at = min(stall.idle_since + wait_s, bare_at)
+    else:
+        return_at = stall.began_at
+    return max(return_at, stall.idle_since + wait_after_pauses_s(job, stall))
 
 
 def _awaited_for(stall: Stall, seconds: float | None) -> float:
@@ -93,18 +105,15 @@ def _usual_deadline(job: Job, event: Suspected, stall: Stall) -> float:
     # A stall before the step at which the previous attempt was ended suggests that the script pauses at times.
     is_patient = event.busy or any(
         earlier.attempt == job.attempt - 1 and (event.step or 0) <= (earlier.step or 0)
-        for earlier in _ended_unproved(job)
+        for _, earlier in ended_without_proof(job)
     )
-    wait_s = full_patience_s(job, event) if is_patient else restart_patience_s(job, event, stall.began_at)
+    trained_until = stall.began_at - stall.gaps_s
+    wait_s = full_patience_s(job, event) if is_patient else restart_patience_s(job, event, trained_until)
     deadline = min(stall.patience_from + wait_s, _awaited_for(stall, stall.timeout_s))
     if stall.activity.is_work or stall.limit_is_set:
         return deadline
 
-    if (
-        stall.activity in {Activity.STUCK, Activity.LOCKED}
-        and not stall.in_first_collective
-        and _can_resume(job, event)
-    ):
+    if stall.activity.is_stuck and not stall.in_first_collective and _can_resume(job, event):
         deadline = min(deadline, stall.idle_since + SHORT_WAIT_S)
     if stall.phase == Phase.STEP.label or stall.awaited_since is None:
         deadline = min(deadline, stall.idle_since + LONGEST_IDLE_S)
@@ -118,22 +127,3 @@ def _usual_deadline(job: Job, event: Suspected, stall: Stall) -> float:
 def _can_resume(job: Job, event: Suspected) -> bool:
     point = find_resume_point(job, event.snapshot_step)
     return point is not None and point.source is not ResumeKind.START
-
-
-def _earned_s(job: Job, stall: Stall) -> float:
-    """Return the wait that the job's earlier pauses have earned."""
-    survived_s = max(job.longest_pause_s, stall.survived_s)
-    ended_s = max(((incident.detected_s or 0.0) + incident.stood_s for incident in _unproved_hangs(job)), default=0.0)
-    return max(_EARNED_FACTOR * survived_s, min(_EARNED_FACTOR * ended_s, _MOST_EARNED_BY_END_S))
-
-
-def _ended_unproved(job: Job) -> Iterator[Suspected]:
-    return (incident.suspected for incident in _unproved_hangs(job) if incident.suspected is not None)
-
-
-def _unproved_hangs(job: Job) -> Iterator[Incident]:
-    """Yield the incidents in which an attempt was ended for a stall without proof."""
-    for incident in job.incidents:
-        is_hang = incident.fault is FaultClass.HANG and not incident.suspicion
-        if is_hang and incident.suspected is not None and not incident.suspected.provable:
-            yield incident

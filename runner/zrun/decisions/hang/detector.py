@@ -9,7 +9,10 @@ Say that steps may take 30 s, and that rank 1 has been stuck in the script for 4
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final
+
+from msgspec import structs
 
 from zrun.core.ipc.debugger import DEBUGGER_PHASE
 from zrun.core.ipc.group_position import GroupPosition
@@ -21,6 +24,7 @@ from zrun.decisions.events import Suspected, Suspended
 from zrun.decisions.hang.collective_timeout import collective_limit
 from zrun.decisions.hang.device_stall import resolve_waits
 from zrun.decisions.hang.diagnosis import ObservedRank
+from zrun.decisions.hang.gaps import Gap
 from zrun.decisions.hang.observer import RankObserver
 from zrun.decisions.hang.proofs import STALE_S, STOPPED_S, check_communicator, check_early_exit, check_stopped
 from zrun.decisions.hang.stall_checks import check_stalled, check_timeout
@@ -32,6 +36,8 @@ from zrun.wire.report import Wait
 
 _SETTLE_AFTER_SUSPENSION_S: Final = 1.5
 """The time for all reports to refresh after a suspension."""
+_LEAST_IDLE_S: Final = 5.0
+"""A pause with no longer a break in its work was all work. The agent needs a few seconds to see that work has begun."""
 
 
 class HangDetector:
@@ -84,6 +90,7 @@ class HangDetector:
         self._pause_phase = (Phase.BOOT, "")
         self._was_pause_idle = False
         self._suspended = False
+        self._suspended_at = 0.0
         self._suspension_ended_at = -math.inf
         self._first_step = self._learned_step = 0
         """The attempt's first step, and the newest step that `is_well` has learned from."""
@@ -131,7 +138,7 @@ class HangDetector:
         if self._watchdog.enabled:
             suspicion = self._run_checks(rows, live_ranks, nodes, errors or {}, now=now)
             by_rank = {observed.rank: observed for observed in live_ranks}
-            self._follow_pause(suspicion, by_rank)
+            self._follow_pause(suspicion, by_rank, now)
             events += self._report(suspicion, by_rank, now)
         return events
 
@@ -151,7 +158,7 @@ class HangDetector:
         positions = resolve_waits(rows, standings)
         unfinished_rows = [row for _, row in sorted(rows.items()) if not row.has_finished]
         self._observer.learn_durations(
-            unfinished_rows, resumed_step, phase_names, has_suspicion=self._suspicion is not None
+            unfinished_rows, resumed_step, phase_names, has_suspicion=self._suspicion is not None, now=now
         )
 
         live_ranks = [
@@ -188,6 +195,7 @@ class HangDetector:
             meeting_positions=self.meeting_positions,
             uses_session=self.uses_session,
             group_timeouts=self.group_timeouts,
+            gaps_s=self._observer.gaps.total_s,
         )
 
         # Just after a suspension, some reports still show their ranks as stopped.
@@ -205,7 +213,7 @@ class HangDetector:
             return None  # after a rank has exited, the others' wait is left to `check_early_exit`
         return check_timeout(context, live_ranks, now) or check_stalled(context, live_ranks, now)
 
-    def _follow_pause(self, suspicion: Suspicion | None, live_ranks: Mapping[int, ObservedRank]) -> None:
+    def _follow_pause(self, suspicion: Suspicion | None, live_ranks: Mapping[int, ObservedRank], now: float) -> None:
         """Keep the latest look at a stall, and learn the stall's length once it is over."""
         if self._pause is not None and self._pause.has_progressed(live_ranks):
             seconds = min(self._pause.no_progress_s.values())
@@ -214,7 +222,9 @@ class HangDetector:
         if suspicion is not None and suspicion.event.stall is not None and not suspicion.event.timed_out:
             first = live_ranks[suspicion.event.ranks[0]]
             was_idle = self._pause is not None and self._was_pause_idle
-            self._was_pause_idle = was_idle or not suspicion.event.stall.activity.is_work
+            stall = suspicion.event.stall
+            is_idle = not stall.activity.is_work and now - stall.idle_since >= _LEAST_IDLE_S
+            self._was_pause_idle = was_idle or is_idle
             self._pause = suspicion
             self._pause_phase = (first.row.phase, first.custom_phase_name)
 
@@ -261,13 +271,21 @@ class HangDetector:
             node=event.node,
             cleared=True,
             blind_s=pause,
+            was_all_work=event.stall is not None and not event.timed_out and not self._was_pause_idle,
         )
 
     # Time that is no stall
 
+    def skip_gap(self, began_at: float, ended_at: float) -> None:
+        """Take a time in which zrun did not run out of the current stall, and out of all that is learned."""
+        gap = self._observer.skip_gap(began_at, ended_at)
+        self._reported_at = gap.skip(self._reported_at)
+        self._suspicion = _after(self._suspicion, gap)
+        self._pause = _after(self._pause, gap)
+
     def _pause_for_debugger(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
         """Restart the timers of all ranks, since any of them may be waiting for the one at the prompt."""
-        self._observer.debugged_step = max(row.step for row in rows.values())
+        self._observer.interrupted_step = max(row.step for row in rows.values())
         return self._restart_timers(rows, now)
 
     def _restart_timers(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
@@ -284,6 +302,7 @@ class HangDetector:
         )
         if all_stopped and not self._suspended:
             self._suspended = True
+            self._suspended_at = now - max(observed.row.stopped_s for observed in alive)
             self._pause = None
             if self._suspicion is not None:
                 events.append(self._withdraw(now))
@@ -291,6 +310,7 @@ class HangDetector:
         elif self._suspended and any(observed.row.state != "T" for observed in alive):
             self._suspended = False
             self._suspension_ended_at = now
+            self.skip_gap(self._suspended_at, now)
             for history in self._observer.histories.values():
                 history.timer_restarted_at = now
             events.append(Suspended(self._attempt, stopped=False))
@@ -298,7 +318,7 @@ class HangDetector:
 
     # The coordinator's other questions
 
-    def is_well(self, quiet_s: float, step_s: float, step: int) -> bool:
+    def is_well(self, quiet_s: float, step_s: float, step: int, now: float = math.inf) -> bool:
         """Return whether a full check can be skipped, and if so learn from the slowest step.
 
         Call this only when all ranks are in a step. `quiet_s` is their longest reported time without progress.
@@ -311,8 +331,8 @@ class HangDetector:
         if quiet_s >= min(self.limits.of(Phase.STEP).seconds, NAMED_AFTER_S) / 2:
             return False  # a rank is halfway to its timeout, so a hang may have begun
 
-        # `step_s` is the duration of the step before `step`. Learn it once, unless that step had a debugger prompt.
-        if step > max(self._learned_step, self._observer.debugged_step + 1):
+        # `step_s` is the duration of the step before `step`. Learn it once.
+        if step > self._learned_step and self._observer.is_typical(step, max(step_s, quiet_s), now):
             self.limits.record_step(max(step_s, quiet_s), step - self._first_step)
             self._learned_step = step
         return True
@@ -335,6 +355,12 @@ class HangDetector:
     def pause(self) -> Suspected | None:
         """The latest look at the current stall. Unless that is a suspicion too, it is shown but not journaled."""
         return self._pause.event if self._pause else None
+
+
+def _after(suspicion: Suspicion | None, gap: Gap) -> Suspicion | None:
+    if suspicion is None or suspicion.event.stall is None:
+        return suspicion
+    return replace(suspicion, event=structs.replace(suspicion.event, stall=suspicion.event.stall.after(gap)))
 
 
 def _is_excused(event: Suspected, now: float) -> bool:

@@ -133,6 +133,8 @@ def _find_least_sequences(ranks: Sequence[ObservedRank]) -> dict[int, int]:
     for observed in ranks:
         # A rank's `group_positions` are its newest collective in each process group, the most recent last.
         for newest in observed.group_positions:
+            if newest.background:  # another thread may enter the next one while the rank is in the meeting
+                continue
             # The heartbeat keeps only the last RING_SLOTS collectives, and reports a group without any of them at 0.
             is_forgotten = not newest.sequence and observed.row.collectives_entered > RING_SLOTS
             if not is_forgotten:

@@ -15,6 +15,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.hang.collective_rate import CollectiveRate
 from zrun.decisions.hang.diagnosis import ObservedRank
+from zrun.decisions.hang.gaps import Gap, Gaps
 from zrun.decisions.hang.timeouts import WARM_UP, Limits
 from zrun.spec.job import Watchdog
 from zrun.wire.report import Wait
@@ -34,6 +35,8 @@ class RankHistory:
     phase: Phase = Phase.BOOT
     phase_age_s: float = 0.0
     no_progress_s: float = 0.0
+    progress_age_s: float = 0.0
+    """The time since its last progress, including any gaps."""
     stopped: bool = False
     timer_restarted_at: float = -math.inf
     """When its timer last started over, as after a suspension. No stall counts from before then."""
@@ -53,11 +56,22 @@ class RankHistory:
 
     def note_activity(self, row: RankRow, wait: Wait | None, now: float) -> None:
         # A host that waits for its GPU or for a new group may spin, so nothing counts as work then.
-        is_at_work = RowFlag.ACTIVE in row.flags or row.state == "D" or wait is Wait.BLOCKED
+        is_at_work = RowFlag.ACTIVE in row.flags or row.state == "D" or wait in {Wait.BLOCKED, Wait.UNINTERRUPTIBLE}
         if is_at_work and RowFlag.DEVICE_STALLED not in row.flags and not _joins_group(row, wait):
             if self.worked_at < now - self.no_progress_s:
                 self.worked_from = now
             self.worked_at = now
+
+    def skip(self, gap: Gap) -> None:
+        """Move its times forward, as if the gap had taken no time."""
+        self.timer_restarted_at = gap.skip(self.timer_restarted_at)
+        self.finished_at = gap.skip(self.finished_at)
+        self.files_moved_at = gap.skip(self.files_moved_at)
+        self.worked_from = gap.skip(self.worked_from)
+        self.worked_at = gap.skip(self.worked_at)
+        self.busy_at = gap.skip(self.busy_at)
+        self.waited_at = gap.skip(self.waited_at)
+        self.rate.skip(gap)
 
 
 class RankObserver:
@@ -68,8 +82,9 @@ class RankObserver:
 
     def __init__(self, watchdog: Watchdog, limits: Limits) -> None:
         self.histories: dict[int, RankHistory] = {}
-        self.debugged_step = -1
-        """The latest step with a debugger prompt. Its duration, reported during the next step, is not learned."""
+        self.interrupted_step = -1
+        """The latest step with a debugger prompt or a gap. Its duration, reported in the next step, is not learned."""
+        self.gaps = Gaps()
         self._limits = limits
         self._setup_is_explicit = watchdog.setup_s is None or watchdog.is_set("setup")
 
@@ -81,6 +96,19 @@ class RankObserver:
     def restart_timers(self, ranks: Iterable[int], now: float) -> None:
         for rank in ranks:
             self.histories.setdefault(rank, RankHistory()).timer_restarted_at = now
+
+    def skip_gap(self, began_at: float, ended_at: float) -> Gap:
+        """Take this time out of every rank's timers, and return the part of it that was not yet known."""
+        gap = self.gaps.add(began_at, ended_at)
+        for history in self.histories.values():
+            history.skip(gap)
+            self.interrupted_step = max(self.interrupted_step, history.step)
+        return gap
+
+    def is_typical(self, step: int, step_s: float, now: float) -> bool:
+        """Return whether to learn `step_s`, the duration of the step before `step`."""
+        # Short steps may have gone by between the last report and a gap, so `interrupted_step` can be too early.
+        return step > self.interrupted_step + 1 and not self.gaps.seconds_in(step_s, now)
 
     def update_history(self, rows: Mapping[int, RankRow], now: float) -> None:
         for rank, row in rows.items():
@@ -96,7 +124,13 @@ class RankObserver:
                 history.rate.record(row, now)
 
     def learn_durations(
-        self, rows: Sequence[RankRow], resumed_step: int | None, names: Mapping[int, str], *, has_suspicion: bool
+        self,
+        rows: Sequence[RankRow],
+        resumed_step: int | None,
+        names: Mapping[int, str],
+        *,
+        has_suspicion: bool,
+        now: float,
     ) -> None:
         """Learn durations from the slowest rank. `names` are those of the ranks' custom phases.
 
@@ -110,26 +144,26 @@ class RankObserver:
             if row.step and not history.first_step:
                 history.first_step = _first_step_of(row, resumed_step)
 
-            # Learn when a new step has begun, unless the one before it had a debugger prompt.
-            if row.step > max(history.step, history.first_step, self.debugged_step + 1):
+            # Learn when a new step has begun.
+            if row.step > max(history.step, history.first_step) and self.is_typical(row.step, row.step_s, now):
                 steps_since_first = max(steps_since_first, row.step - history.first_step)
                 longest_step_s = max(longest_step_s, row.step_s)
                 # The limit must also cover the pause seen at the previous check, unless that may be a hang.
                 if history.phase is Phase.STEP and not has_suspicion:
                     longest_step_s = max(longest_step_s, history.no_progress_s)
             history.step = row.step
-            self._learn_phase(history, row, names.get(row.rank, ""))
+            self._learn_phase(history, row, names.get(row.rank, ""), now)
 
         if longest_step_s > 0:
             self._limits.record_step(longest_step_s, steps_since_first)
 
-    def _learn_phase(self, history: RankHistory, row: RankRow, own_phase: str) -> None:
+    def _learn_phase(self, history: RankHistory, row: RankRow, own_phase: str, now: float) -> None:
         """Note the rank's phase. If it has left an evaluation, a save or a custom phase, learn how long that took."""
         if (row.phase, own_phase) != (history.phase, history.custom_phase_name) and history.phase in _OUTSIDE_STEPS:
             # The phase may have gone on for up to a second after the last report that showed it.
             self._limits.record_phase(history.phase, history.phase_age_s + 1.0, history.custom_phase_name)
         history.phase = row.phase
-        history.phase_age_s = row.phase_age_s
+        history.phase_age_s = row.phase_age_s - self.gaps.seconds_in(row.phase_age_s, now)
         history.custom_phase_name = own_phase
 
     def observe(
@@ -152,7 +186,12 @@ class RankObserver:
         progress_age_s = row.progress_age_s
         if RowFlag.RECORDER in row.flags and row.collectives_entered:  # otherwise no collective is on record
             progress_age_s = min(progress_age_s, row.coll_age_s)
-        history.no_progress_s = min(progress_age_s, now - history.timer_restarted_at)
+        no_progress_s = progress_age_s - self.gaps.seconds_in(progress_age_s, now)
+        # A row from before a gap may arrive after it. Taking the gap out of its age must not look like progress.
+        if progress_age_s >= history.progress_age_s:
+            no_progress_s = max(no_progress_s, history.no_progress_s)
+        history.progress_age_s = progress_age_s
+        history.no_progress_s = min(no_progress_s, now - history.timer_restarted_at)
 
         history.note_activity(row, wait, now)
 

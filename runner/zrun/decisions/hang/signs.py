@@ -63,7 +63,7 @@ def find_second_signs(diagnosis: Diagnosis, limit: Limit) -> list[str]:
     if all(observed.row.cpu_cores_used < IDLE_CPU for observed in diagnosis.culprits):
         signs.append("no CPU used since the last report")
     if all(observed.row.state == "D" for observed in diagnosis.culprits):
-        signs.append("in uninterruptible sleep (state D): a disk or network file system is not responding")
+        signs.append("in uninterruptible sleep (state D): a file system or the GPU's driver is not responding")
     if all(RowFlag.GIL_HELD in observed.row.flags for observed in diagnosis.culprits):
         signs.append("its interpreter is blocked: native code holds the GIL, so no Python thread can run")
     return signs

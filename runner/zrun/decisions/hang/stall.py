@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from zrun.decisions.hang.gaps import Gap
 from zrun.decisions.hang.stall_terms import Activity
 
 _SAME_TIME_S: Final = 5.0
@@ -32,10 +33,16 @@ class Stall(msgspec.Struct, frozen=True):
     """A rank waits for the others to create a process group. Only its stack shows that, and not since when."""
     in_first_collective: bool = False
     """The ranks are stuck where they connect: in a process group's first collective, or all in its creation."""
+    awaits_batch: bool = False
+    """A suspect waits for its data loader."""
+    is_uninterruptible: bool = False
+    """The suspects are BLOCKED, but only their state D shows that. The GPU's driver causes that state too."""
     survived_s: float = 0.0
     """The longest pause that the job has completed in this phase."""
     usual_s: float = 0.0
     """The longest of those that is like this one. A pause that was all work does not make an idle stall usual."""
+    gaps_s: float = 0.0
+    """The attempt's time in gaps (gaps.py), which a restart would not repeat."""
 
     # These are None unless a rank waits for the suspects.
     awaited_since: float | None = None
@@ -46,12 +53,28 @@ class Stall(msgspec.Struct, frozen=True):
     torch_timeout_s: float | None = None
     """The timeout that the group really has, if that is known. zrun cannot wait any longer."""
 
+    @property
+    def blocked_in(self) -> str:
+        """Where suspects that are BLOCKED wait, as far as that is known."""
+        return "the kernel, in a file system or the GPU's driver" if self.is_uninterruptible else "a file system"
+
+    def after(self, gap: Gap) -> "Stall":
+        """Return the stall as if the gap had taken no time."""
+        return msgspec.structs.replace(
+            self,
+            began_at=gap.skip(self.began_at),
+            idle_since=gap.skip(self.idle_since),
+            patience_from=self.patience_from + gap.seconds,
+            gaps_s=self.gaps_s + gap.seconds,
+            awaited_since=None if self.awaited_since is None else gap.skip(self.awaited_since),
+        )
+
 
 def has_new_facts(old: Stall | None, new: Stall | None) -> bool:
     """Return whether a later look at the same stall could give another deadline or hint."""
     if old is None or new is None:
         return False
-    names = ("activity", "is_early", "awaits_group", "in_first_collective", "bare_timeout_s")
+    names = ("activity", "is_early", "awaits_group", "in_first_collective", "bare_timeout_s", "blocked_in")
     if any(getattr(old, name) != getattr(new, name) for name in names):
         return True
     return abs((old.awaited_since or 0.0) - (new.awaited_since or 0.0)) > _SAME_TIME_S

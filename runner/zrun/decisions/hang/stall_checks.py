@@ -15,6 +15,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.rows import RowFlag
 from zrun.core.strings.formatting import format_ranks, format_ranks_with
+from zrun.decisions.hang.background import awaits_other_thread, find_background_signs
 from zrun.decisions.hang.collective_rate import IDLE_CPU
 from zrun.decisions.hang.collective_timeout import wait_limit
 from zrun.decisions.hang.culprits import diagnose_stall
@@ -23,6 +24,7 @@ from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.meetings import consider_meetings
 from zrun.decisions.hang.roll_call import collective_of, format_details, summarize_stall
 from zrun.decisions.hang.signs import LIKELY, confidence_of, find_second_signs, narrow_suspects
+from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_facts import WEAK_EVIDENCE_FACTOR, describe_stall
 from zrun.decisions.hang.stall_terms import NAMED_AFTER_S, Activity
 from zrun.decisions.hang.suspicion import MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
@@ -37,14 +39,11 @@ _MISMATCH_LIMIT: Final = Limit("mismatch", 10.0, "mismatched collectives cannot 
 """The limit for ranks in mismatched collectives, unless their phase has a shorter one."""
 _CYCLE_LIMIT: Final = Limit("cycle", 30.0, "devices that wait for each other cannot go on")
 """Until then, a cycle of devices may be due to asynchronous collectives beside a long kernel."""
-_WORK_SIGNS: Final = {
-    Activity.BUSY: "at work (CPU, files, network or output)",
-    Activity.BLOCKED: "blocked in a file system",
-}
 _DELIBERATE_WAITS: Final = {
     Wait.LISTENS: "listens for connections",
     Wait.READS_STDIN: "reads standard input",
     Wait.CHILD: "has started a child process",
+    Wait.TRAFFIC: "keeps exchanging data with a server",
 }
 
 
@@ -117,7 +116,7 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
     culprits = diagnosis.culprits
     stalled_s = min(observed.no_progress_s for observed in culprits)
     limits = [observed.limit for observed in culprits]
-    if stalled_s >= _CYCLE_LIMIT.seconds and _is_cycle_of_devices(diagnosis):
+    if stalled_s >= _CYCLE_LIMIT.seconds and _is_cycle_of_devices(diagnosis, live_ranks):
         diagnosis = replace(diagnosis, certain=True)
         limits.append(_CYCLE_LIMIT)
     elif _is_provable(diagnosis) and diagnosis.kind == "mismatched":
@@ -134,11 +133,13 @@ def check_stalled(context: CheckContext, live_ranks: Sequence[ObservedRank], now
     return _weigh_signs(context, diagnosis, live_ranks, limit, now=now, provable=_is_provable(diagnosis))
 
 
-def _is_cycle_of_devices(diagnosis: Diagnosis) -> bool:
+def _is_cycle_of_devices(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> bool:
     """Whether the culprits wait for each other in a cycle, each on its device or in a blocking call."""
+    if diagnosis.kind != "deadlock" or awaits_other_thread(diagnosis, live_ranks):
+        return False
     culprits = diagnosis.culprits
     are_blocked = all(observed.device_stalled or observed.is_certainly_blocked for observed in culprits)
-    return diagnosis.kind == "deadlock" and are_blocked and any(observed.device_stalled for observed in culprits)
+    return are_blocked and any(observed.device_stalled for observed in culprits)
 
 
 def _is_provable(diagnosis: Diagnosis) -> bool:
@@ -199,7 +200,7 @@ def _weigh_signs(
     # Signs of work or of a deliberate wait speak against a hang. They prevent no suspicion, but mark it as `busy`.
     suspects = format_ranks(observed.rank for observed in culprits)
     if is_adaptive:
-        work_signs = [f"{suspects}: {_WORK_SIGNS[stall.activity]}"] if stall.activity.is_work else []
+        work_signs = [f"{suspects}: {_describe_work(stall)}"] if stall.activity.is_work else []
     else:
         work_signs = _signs_that_stop_patience(context, diagnosis, now)
         if computing:
@@ -221,6 +222,12 @@ def _weigh_signs(
     )
 
 
+def _describe_work(stall: Stall) -> str:
+    if stall.activity is Activity.BLOCKED:
+        return f"blocked in {stall.blocked_in}"
+    return "at work (CPU, files, network or output)"
+
+
 def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> list[str]:
     """Describe the signs that the suspects wait on purpose.
 
@@ -237,7 +244,7 @@ def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: S
         for observed in live_ranks
     ):
         signs.append("all ranks are polling, and none waits in a collective")
-    return signs
+    return signs + find_background_signs(diagnosis, live_ranks)
 
 
 def _signs_that_stop_patience(context: CheckContext, diagnosis: Diagnosis, now: float) -> list[str]:
@@ -294,4 +301,7 @@ def _diagnose(live_ranks: Sequence[ObservedRank], meetings: Mapping[int, Meeting
     If all ranks are stuck alike, `narrow_suspects` picks those that stand out by their process's state or stack.
     """
     diagnosis = diagnose_device_stall(live_ranks) or diagnose_stall(live_ranks)
-    return narrow_suspects(consider_meetings(diagnosis, live_ranks, meetings))
+    diagnosis = narrow_suspects(consider_meetings(diagnosis, live_ranks, meetings))
+    if diagnosis.certain and awaits_other_thread(diagnosis, live_ranks):
+        return replace(diagnosis, certain=False)
+    return diagnosis

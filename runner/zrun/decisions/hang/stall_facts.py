@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
+from zrun.decisions.hang.background import pending_in_background
 from zrun.decisions.hang.collective_timeout import wait_limit
 from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.stall import Stall
@@ -57,6 +58,7 @@ def describe_stall(
 
     longest_phase = max((observed.limit for observed in live_ranks), key=lambda phase: phase.seconds)
     waits = [_describe_wait(context, observed, now) for observed in waiters]
+    waits = waits or _describe_background_waits(context, live_ranks, now)
     # The wait whose timeout would expire first without zrun.
     awaited_since, bare_s, torch_s = min(
         waits, key=lambda wait: wait.since + (wait.bare_s or math.inf), default=(None, None, None)
@@ -73,10 +75,14 @@ def describe_stall(
         before_steps=not any(RowFlag.STEPPING in observed.row.flags for observed in live_ranks),
         awaits_group=Wait.JOINS in context.deliberate_waits.values(),
         in_first_collective=_are_connecting(diagnosis, live_ranks),
+        awaits_batch=any(RowFlag.IN_LOADER in observed.row.flags for observed in diagnosis.culprits),
+        is_uninterruptible=activity is Activity.BLOCKED
+        and not any(context.deliberate_waits.get(observed.rank) is Wait.BLOCKED for observed in diagnosis.culprits),
         survived_s=context.limits.longest_pause_s(first.row.phase, first.custom_phase_name),
         usual_s=context.limits.longest_pause_s(
             first.row.phase, first.custom_phase_name, idle_only=not activity.is_work
         ),
+        gaps_s=context.gaps_s,
         awaited_since=awaited_since,
         bare_timeout_s=bare_s,
         timeout_s=wait_limit(context.watchdog, context.collective_wait_limit, longest_phase).seconds if waits else None,
@@ -93,7 +99,7 @@ def _find_activity(
     # A rank may spin while it waits in a collective. So work counts only for those that may run the script's code.
     if any(observed.works for observed in diagnosis.unblocked_culprits):
         return Activity.BUSY
-    if Wait.BLOCKED in waits or any(observed.row.state == "D" for observed in on_host):
+    if Wait.BLOCKED in waits or Wait.UNINTERRUPTIBLE in waits or any(observed.row.state == "D" for observed in on_host):
         return Activity.BLOCKED
     if any(RowFlag.IO_MOVING in observed.row.flags and observed.works for observed in on_host):
         return Activity.BUSY
@@ -134,6 +140,18 @@ def _describe_wait(context: CheckContext, waiter: ObservedRank, now: float) -> _
         return _Wait(since, longest_s)
     torch_s, bare_s = max(filter(None, timeouts), key=lambda pair: pair[1])
     return _Wait(since, bare_s, torch_s)
+
+
+def _describe_background_waits(context: CheckContext, live_ranks: Sequence[ObservedRank], now: float) -> list[_Wait]:
+    """Return the waits of the stalled ranks' other threads, which torch times out like any other."""
+    waits = []
+    for observed in live_ranks:
+        if not observed.is_stalled:
+            continue
+        for position in pending_in_background(observed):
+            torch_s, bare_s = context.group_timeouts.get(position.group, (None, context.collective_wait_limit.seconds))
+            waits.append(_Wait(now - observed.no_progress_s, bare_s, torch_s))
+    return waits
 
 
 def _are_connecting(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> bool:

@@ -21,9 +21,9 @@ class Activity(StrEnum):
     BUSY = "busy"
     """They work, as agent/monitor/work.py defines it."""
     BLOCKED = "blocked"
-    """They wait for a file system, which a restart would not cure."""
+    """They wait for a file system, which a restart would not cure, or for something else in the kernel (state D)."""
     WAITING = "waiting"
-    """They seem to wait on purpose, as for a connection or a child process."""
+    """They seem to wait on purpose, as for a connection, a server's answers or a child process."""
     STUCK = "stuck"
     """Every rank waits for its device or inside a collective, so a kernel or a link has stopped."""
     LOCKED = "locked"
@@ -32,3 +32,8 @@ class Activity(StrEnum):
     @property
     def is_work(self) -> bool:
         return self in {Activity.BUSY, Activity.BLOCKED}
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the stall is of a kind that a restart cures, and that no script makes on purpose."""
+        return self in {Activity.STUCK, Activity.LOCKED}

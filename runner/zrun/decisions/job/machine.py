@@ -82,6 +82,7 @@ from zrun.decisions.events import (
     Suspended,
     TimerFired,
     Waits,
+    WatchInterrupted,
 )
 from zrun.decisions.job import commands, end, losses, persist, progress, risks, running, start, stop, stop_hangs
 from zrun.decisions.job.common_step import negotiate_common_step
@@ -223,6 +224,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
             evidence.handle_roll_call(context, event)
         case Suspended():
             running.handle_suspension(context, event)
+        case WatchInterrupted():
+            suspicions.handle_interruption(context, event)
 
         case Command():
             commands.handle_command(context, event)

@@ -686,6 +686,8 @@ class Job:
     """The number of suspected hangs that have resolved without intervention."""
     longest_pause_s: float = 0.0
     """The longest suspected hang that resolved without intervention, from which patience is learned."""
+    longest_idle_pause_s: float = 0.0
+    """The longest of those pauses that was not all work."""
     timers: dict[str, float] = field(default_factory=dict)
     """All of the job's deadlines, by timer name."""
 

@@ -20,7 +20,6 @@ _START_STALLED: Final = "start-stalled"
 _ACTIVITIES: Final = {
     Activity.IDLE: "it is idle",
     Activity.BUSY: "it is busy",
-    Activity.BLOCKED: "it is blocked in a file system",
     Activity.WAITING: "it appears to wait on purpose",
     Activity.STUCK: "a kernel or a link seems stuck",
     Activity.LOCKED: "its loader worker is deadlocked",
@@ -89,11 +88,13 @@ def _announced_deadline(job: Job, event: Suspected, stall: Stall) -> float:
 
 def _describe(event: Suspected, stall: Stall, headline: str, line: str | None) -> str:
     """`headline` is that of the stall's incident, or "" if it has none."""
+    activity = _ACTIVITIES.get(stall.activity) or f"it is blocked in {stall.blocked_in}"
     if not headline:
-        state = _ACTIVITIES[stall.activity].removeprefix("it is ") if stall.activity.is_work else "pausing"
+        state = activity.removeprefix("it is ") if stall.activity.is_work else "pausing"
         place = f"phase {stall.phase}, at {line}" if line else f"phase {stall.phase}"
         return f"{format_ranks_with(event.ranks, 'is', 'are')} {state} ({place})"
 
     host = f"; the host of {format_ranks(event.ranks[:1])} is at {line}" if line and event.on_device else ""
-    activity = "the ranks have not connected" if stall.in_first_collective else _ACTIVITIES[stall.activity]
+    if stall.in_first_collective:
+        activity = "the ranks have not connected"
     return f"{headline}{host}; {activity}"

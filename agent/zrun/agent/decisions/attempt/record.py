@@ -99,6 +99,7 @@ class AttemptRecord:
     block_watch: BlockWatch = field(default_factory=BlockWatch)
     linger_dump_requested: bool = False
     """Whether stacks were requested of processes that stay alive after their script has finished."""
+    linger_dump_at: float = 0.0
     linger_dump_done: bool = False
 
     # Requests to stop or save at a common step

@@ -43,7 +43,8 @@ def linger_at(state: NodeState) -> float | None:
     idle_since = max(idle_since, *(worker.worked_at for worker in record.living_workers))
     deadline = idle_since + state.exit_s
     awaits_stacks = record.linger_dump_requested and not record.linger_dump_done
-    return deadline + EVIDENCE_S if awaits_stacks else deadline
+    # After a suspension the deadline is long past, until the next heartbeats move it.
+    return max(deadline, record.linger_dump_at) + EVIDENCE_S if awaits_stacks else deadline
 
 
 def _warn_of_lingering(state: NodeState, idle_since: float) -> None:
@@ -62,6 +63,7 @@ def _end_lingering(state: NodeState) -> None:
     record = state.record
     if not record.linger_dump_requested:
         record.linger_dump_requested = True
+        record.linger_dump_at = state.now
         # 0 means that these stacks belong to no incident.
         state.pending_actions.append(Collect(0, "the script finished but the process did not exit"))
         return

@@ -14,6 +14,7 @@ from typing import Final
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_duration
+from zrun.decisions.hang.earlier_stalls import is_same_step
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import unhealthy_members
 from zrun.decisions.job.membership.placement import WORKLOAD
@@ -86,6 +87,7 @@ def update_verdict(context: EventContext) -> None:
     verdict = _explain_patience(incident, verdict)
     verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
     verdict = attribute_to_paths(verdict, failures, incident.suspected, incident.roll)
+    verdict = _recognize_same_hang(context.job, incident, verdict)
 
     if verdict != incident.verdict:
         incident.verdict = verdict
@@ -94,6 +96,26 @@ def update_verdict(context: EventContext) -> None:
         context.update_incident(incident)
         if context.job.stage is Stage.SETTLING:  # while evidence is collected, the job's status shows the headline
             context.set_reason(incident.headline)
+
+
+def _recognize_same_hang(job: Job, incident: Incident, verdict: Verdict) -> Verdict:
+    """Give a hang the signature of the previous failure, if that was a hang of the same ranks at this line and step.
+
+    What the other ranks wait in may differ, as DDP adds a broadcast to the second step of each attempt.
+    """
+    hang = incident.suspected
+    if job.policy < Policy.V11 or verdict.fault is not FaultClass.HANG or hang is None:
+        return verdict
+    if not (hang.where or (hang.on_device and not hang.ambiguous)):  # a stuck kernel has a rank, but no line
+        return verdict
+
+    previous = next((other for other in reversed(job.incidents[: incident.number - 1]) if other.verdict), None)
+    if previous is None or previous.verdict is None or previous.verdict.fault is not FaultClass.HANG:
+        return verdict
+    earlier = previous.suspected
+    if earlier is None or (earlier.ranks, earlier.where, earlier.on_device) != (hang.ranks, hang.where, hang.on_device):
+        return verdict
+    return replace(verdict, same_as=previous.verdict.same_as) if is_same_step(job, earlier, hang) else verdict
 
 
 def _is_planned_departure(incident: Incident) -> bool:

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import structs
 
 from zrun.core.states import FaultClass
-from zrun.decisions.events import Suspected
+from zrun.decisions.events import Suspected, WatchInterrupted
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
 from zrun.decisions.hang.patience import full_patience_s, is_adaptive, patience_s
 from zrun.decisions.hang.stall import Stall
@@ -29,7 +29,6 @@ from zrun.decisions.transitions import TRAINING, Stage
 
 _REASONS: Final = {
     Activity.BUSY: "it appears to be working",
-    Activity.BLOCKED: "it is blocked in a file system",
     Activity.WAITING: "it appears to wait on purpose",
 }
 
@@ -92,7 +91,21 @@ def _wait_until_deadline(context: EventContext, incident: Incident, event: Suspe
     # A patience that the user has set begins with the detector's next report, at the phase's limit.
     if is_adaptive(context.job):
         context.set_timer_at(BUSY if event.busy else PATIENCE, max(deadline, context.now))
-    announce_wait(context, incident, deadline, _REASONS.get(stall.activity, "not proved"), "patience")
+    reason = _REASONS.get(stall.activity, "not proved")
+    if stall.activity is Activity.BLOCKED:
+        reason = f"it is blocked in {stall.blocked_in}"
+    announce_wait(context, incident, deadline, reason, "patience")
+
+
+def handle_interruption(context: EventContext, event: WatchInterrupted) -> None:
+    """Stop the timers that would end the attempt unseen. The detector's next report starts them again."""
+    job = context.job
+    if event.attempt != job.attempt:
+        return
+    incident = current_incident(job)
+    if incident is not None and PATIENCE in job.timers:
+        incident.patience_left_s = max(0.0, job.timers[PATIENCE] - (context.now - event.seconds))
+    context.cancel_timers(PATIENCE, BUSY)
 
 
 def handle_patience_expired(context: EventContext) -> None:
@@ -124,6 +137,8 @@ def _close_false_alarm(context: EventContext, event: Suspected, incident: Incide
     if event.kind != "slow" and not (stall is not None and stall.before_steps):
         job.pauses += 1
         job.longest_pause_s = max(job.longest_pause_s, pause)
+        if not event.was_all_work:
+            job.longest_idle_pause_s = max(job.longest_idle_pause_s, pause)
     context.cancel_timers(PATIENCE, BUSY)
     context.close_incident(f"false alarm: it made progress again after {pause:.1f} s")
     context.set_reason(f"attempt {job.attempt} made progress again after {pause:.1f} s")
