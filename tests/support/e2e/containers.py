@@ -15,6 +15,7 @@ from zrun.core.host import procfs
 
 BIN = Path(sys.executable).parent
 HOSTS = ("box-a", "box-b", "box-c")
+BINDFS = "bindfs -o attr_timeout=0,entry_timeout=0 volume {view}"
 
 
 class Container:
@@ -106,10 +107,11 @@ class Site:
     """A volume, and a network with only a loopback device. Every container has the volume at `mount_point`.
 
     Each of the `views` is the volume as a file server shows it to one client. Locks hold only within a view.
+    The shell command `mount` makes a view, after `server` has run once.
     `own_disk` is a path at which each container has a folder of its own.
     """
 
-    def __init__(self, folder: Path, views: Sequence[str] = ()) -> None:
+    def __init__(self, folder: Path, views: Sequence[str] = (), mount: str = BINDFS, server: str = "") -> None:
         self.folder = folder
         self.volume = folder / "volume"
         self.mount_point = folder / "work"
@@ -119,11 +121,11 @@ class Site:
             (folder / name).mkdir()
         (folder / "hosts").write_text(f"127.0.0.1 localhost {' '.join(HOSTS)}\n")
 
-        setup = ["ip link set lo up", "mount --bind hosts /etc/hosts"]
-        setup += [f"bindfs -o attr_timeout=0,entry_timeout=0 volume {view}" for view in views]
+        setup = ["ip link set lo up", "mount --bind hosts /etc/hosts", server]
+        setup += [*(mount.format(view=view) for view in views), "echo ready", "cat"]
         # The file servers and the mounts end with this process 1, which ends with its input.
         self._process = subprocess.Popen(
-            ["unshare", "--net", "--mount", "--pid", "--fork", "sh", "-ec", "; ".join([*setup, "echo ready", "cat"])],
+            ["unshare", "--net", "--mount", "--pid", "--fork", "sh", "-ec", "\n".join(setup)],
             cwd=folder,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
