@@ -1,5 +1,6 @@
 """Whether a real process that makes no progress counts as working. The clock is virtual, and /proc is real."""
 
+import os
 import signal
 import socket
 import subprocess
@@ -9,6 +10,7 @@ import pytest
 from tests.e2e.conftest import until
 
 from zrun.agent.decisions.rank import WorkerRecord
+from zrun.agent.monitor import stalls as stalls_module
 from zrun.agent.monitor.process_sample import ProcessSample
 from zrun.agent.monitor.sampler import Sampler, Totals
 from zrun.agent.monitor.stalls import Stalls
@@ -104,3 +106,15 @@ def test_requests_beside_a_main_thread_that_waits_for_a_future(is_store):
     sampler.storage_may_block = lambda _still_s: True
     stalls.update(worker, sampler.read(worker, (), now + 1, in_full=True), 0.0)
     assert stalls.choose_wait(0, None, now + 1) is Wait.BLOCKED
+
+
+@pytest.mark.parametrize(("is_storage_stalled", "wait"), [(False, Wait.UNINTERRUPTIBLE), (True, Wait.BLOCKED)])
+def test_state_d_is_put_down_to_storage_only_if_that_has_stalled(monkeypatch, is_storage_stalled, wait):
+    monkeypatch.setattr(stalls_module, "find_block", lambda _family: Wait.UNINTERRUPTIBLE)
+    sampler = Sampler()
+    sampler.storage_may_block = lambda _still_s: is_storage_stalled
+    stalls = Stalls(sampler)
+    for now in (1.0, 6.0):
+        stalls.update(WorkerRecord(0, os.getpid()), Totals(at=now), 0.0)
+    assert stalls.choose_wait(0, None, 6.0) is wait
+    assert stalls.choose_wait(0, None, 16.0) is None

@@ -1,6 +1,7 @@
 """What counts as a stalled rank's work, and which sleeping threads can never go on."""
 
 import os
+import platform
 import socket
 import subprocess
 import sys
@@ -9,11 +10,12 @@ import threading
 import pytest
 from tests.e2e.conftest import until
 
-from zrun.agent.monitor.blocked_threads import is_locked, waits_for_file_system
+from zrun.agent.monitor.blocked_threads import find_block, is_locked
 from zrun.agent.monitor.process_sample import time_suspended
 from zrun.agent.monitor.sampler import MainThread, Sampler, Totals
 from zrun.agent.monitor.work import WorkMeter
 from zrun.core.host import procfs
+from zrun.wire.report import Wait
 
 
 def works_at_each_second(totals_at, seconds=120, disturbed=False):
@@ -158,7 +160,7 @@ def test_a_process_is_locked_only_if_nothing_can_wake_it(before, wait, locked, t
             worker.kill()
 
 
-def test_a_thread_in_uninterruptible_sleep_counts_as_blocked(tmp_path):
+def test_a_thread_in_state_d_need_not_be_in_a_file_system(tmp_path):
     # posix_spawn keeps its caller in state D until the child has opened its files.
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
@@ -166,11 +168,41 @@ def test_a_thread_in_uninterruptible_sleep_counts_as_blocked(tmp_path):
     program = f"import os, sys; {spawn}; print(flush=True); sys.stdin.read()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as rank:
         try:
-            until("it is blocked", lambda: procfs.children(rank.pid) and waits_for_file_system(rank.pid))
+            until("it is blocked", lambda: procfs.children(rank.pid) and find_block([rank.pid]) is Wait.UNINTERRUPTIBLE)
         finally:
             fifo.write_bytes(b"")
         rank.stdout.readline()
-        assert not waits_for_file_system(rank.pid)
+        assert find_block([rank.pid]) is None
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the calls have the numbers of x86-64")
+@pytest.mark.parametrize(
+    ("state", "function", "call", "block"),
+    [
+        pytest.param("S", "request_wait_answer", "running", Wait.BLOCKED, id="FUSE"),
+        pytest.param("D", "rpc_wait_bit_killable", "0 0x3 0x0 0x0", Wait.BLOCKED, id="a read on NFS"),
+        pytest.param("D", "rpc_wait_bit_killable", "257 0x0 0x0 0x80000", Wait.BLOCKED, id="an open on NFS"),
+        pytest.param("D", "0", "74 0x3 0x0 0x0", Wait.BLOCKED, id="fsync"),
+        pytest.param("D", "folio_wait_bit_common", "-1 0x0 0x0", Wait.BLOCKED, id="a page fault on a file"),
+        pytest.param("D", "os_acquire_rwlock_write", "-1 0x0 0x0", Wait.UNINTERRUPTIBLE, id="one in the driver"),
+        pytest.param("D", "os_acquire_rwlock_write", "16 0x4 0x0 0x0", Wait.UNINTERRUPTIBLE, id="an ioctl"),
+        pytest.param("D", "0", "0 0x4 0x0 0x0", Wait.UNINTERRUPTIBLE, id="a read of a device"),
+        pytest.param("D", "0", "257 0x0 0x0 0x80002", Wait.UNINTERRUPTIBLE, id="an open of a device"),
+        pytest.param("D", "0", "3 0x5 0x0 0x0", Wait.UNINTERRUPTIBLE, id="a close of anything"),
+        pytest.param("D", "0", "", Wait.UNINTERRUPTIBLE, id="a sandbox"),
+        pytest.param("S", "pipe_read", "0 0x3 0x0 0x0", None, id="a read of a named pipe"),
+    ],
+)
+def test_a_thread_is_in_a_file_system_only_on_evidence(tmp_path, monkeypatch, state, function, call, block):
+    task = tmp_path / "7/task/8"
+    (task / "fd").mkdir(parents=True)
+    (task / "fd/3").symlink_to("/data/shard")
+    (task / "fd/4").symlink_to("/dev/nvidiactl")
+    (task / "stat").write_text(f"8 (python) {state}" + " 0" * 50)
+    (task / "wchan").write_text(function)
+    (task / "syscall").write_text(call)
+    monkeypatch.setattr(procfs, "PROC", tmp_path)
+    assert find_block([7]) is block
 
 
 @pytest.mark.parametrize(("per_second", "is_work"), [({"cpu_s": 0.2}, True), ({"network": 8000}, False)])

@@ -1,19 +1,22 @@
 """Tells through /proc what a stalled process's threads sleep on: a file system, or a lock that nobody can release.
 
-Where /proc hides something, the answer is no.
+State D alone does not show a file system, since a stuck GPU driver causes it too. Where /proc hides something, the
+answer is no.
 """
 
 import contextlib
 import os
 import platform
+import re
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from zrun.agent.monitor.loader_stacks import NAME as STACK_THREAD
 from zrun.core.host import procfs
+from zrun.wire.report import Wait
 
 _FUTEX: Final = {"x86_64": "202", "aarch64": "98"}.get(platform.machine())
 _ACCEPT4: Final = {"x86_64": "288", "aarch64": "242"}.get(platform.machine())
@@ -23,67 +26,119 @@ _FUTEX_WAITS: Final = {0, 9}
 """FUTEX_WAIT and FUTEX_WAIT_BITSET."""
 _FUSE_WAIT: Final = "request_wait_answer"
 """The kernel's function in which a thread waits for a FUSE server. Unlike other file systems, it does so in state S."""
+_PAGE_WAIT: Final = re.compile(r"folio_wait|folio_lock|wait_on_page|lock_page")
+"""The kernel's functions in which a thread waits for a page's I/O, as after a page fault on a mapped file."""
+_KERNEL_FILES: Final = ("/dev/", "/proc/", "/sys/")
+"""A driver may serve the files below these folders."""
 _UNIX_INODE: Final = 6
 """The column of /proc/net/unix that precedes the path."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Calls:
-    """The numbers of the system calls in which a save can wait for a file system."""
+    """The numbers of the system calls that can wait for a file system."""
 
-    on_descriptor: frozenset[int]
+    writes: frozenset[int]
     """write, pwrite64, writev, pwritev, sendfile and copy_file_range, whose first argument may also be a socket."""
+    reads: frozenset[int]
+    """read, pread64, readv, preadv and getdents64. The same holds for these."""
     on_files: frozenset[int]
-    """close, the forms of sync, truncate and fallocate, and those of stat, mkdir, rename and unlink."""
+    """The forms of sync, truncate and fallocate, and those of stat, mkdir, rename and unlink."""
+    lookups: frozenset[int]
+    """The forms of access, readlink and statfs, which a save does not need."""
     openat: int
+    close: int
 
 
 _CALLS: Final = {
     "x86_64": _Calls(
-        frozenset({1, 18, 20, 296, 40, 326}),
-        frozenset({3, 26, 74, 75, 162, 306, 77, 285, 4, 5, 6, 262, 332, 83, 258, 82, 264, 316, 87, 263}),
-        257,
+        writes=frozenset({1, 18, 20, 296, 40, 326}),
+        reads=frozenset({0, 17, 19, 295, 217}),
+        on_files=frozenset({26, 74, 75, 162, 306, 77, 285, 4, 5, 6, 262, 332, 83, 258, 82, 264, 316, 87, 263}),
+        lookups=frozenset({21, 269, 439, 89, 267, 137, 138}),
+        openat=257,
+        close=3,
     ),
     "aarch64": _Calls(
-        frozenset({64, 68, 66, 70, 71, 285}),
-        frozenset({57, 227, 82, 83, 81, 267, 46, 47, 79, 80, 291, 34, 38, 276, 35}),
-        56,
+        writes=frozenset({64, 68, 66, 70, 71, 285}),
+        reads=frozenset({63, 67, 65, 69, 61}),
+        on_files=frozenset({227, 82, 83, 81, 267, 46, 47, 79, 80, 291, 34, 38, 276, 35}),
+        lookups=frozenset({48, 439, 78, 43, 44}),
+        openat=56,
+        close=57,
     ),
 }.get(platform.machine())
 
 
-def waits_for_file_system(pid: int) -> bool:
-    """Whether any of the process's threads sleeps in a file system, as in fsync() or on stalled NFS."""
-    if any(thread.state == "D" for thread in procfs.read_threads(pid)):
-        return True
-    return any(procfs.read_or_empty(task / "wchan").strip() == _FUSE_WAIT for task in _tasks(pid))
+def find_block(pids: Iterable[int]) -> Wait | None:
+    """Return BLOCKED if any thread sleeps in a file system, or else UNINTERRUPTIBLE if any is in state D."""
+    block = None
+    for pid in pids:
+        for task in _tasks(pid):
+            function = procfs.read_or_empty(task / "wchan").strip()
+            if function == _FUSE_WAIT:
+                return Wait.BLOCKED
+            if _is_uninterruptible(pid, task):
+                if _PAGE_WAIT.search(function) or _calls_file_system(task):
+                    return Wait.BLOCKED
+                block = Wait.UNINTERRUPTIBLE
+    return block
 
 
-def file_calls(pid: int) -> Iterator[tuple[str, str]]:
-    """Yield the id of each thread that sleeps in a call to a file system, with that call."""
+def _is_uninterruptible(pid: int, task: Path) -> bool:
+    stat = procfs.read_stat(f"{pid}/task/{task.name}")
+    return stat is not None and stat.state == "D"
+
+
+def _calls_file_system(task: Path) -> bool:
+    """Whether the thread's system call is one to a file system. close() may as well be one to a driver."""
+    number, arguments = _parse_call(procfs.read_or_empty(task / "syscall"))
+    if _CALLS is None or number is None:
+        return False
+    if number == _CALLS.openat:
+        # The path is in the process's memory, and a read of that could block too. A GPU's device is opened like this.
+        return arguments[2] & (os.O_ACCMODE | os.O_CREAT) != os.O_RDWR
+    if number in _CALLS.reads | _CALLS.writes:
+        path = _path_of(task, arguments[0])
+        return bool(path) and not path.startswith(_KERNEL_FILES)
+    return number in _CALLS.on_files | _CALLS.lookups
+
+
+def save_calls(pid: int) -> Iterator[tuple[str, str]]:
+    """Yield the id of each thread that sleeps in a call that a save makes to a file system, with that call."""
     for task in _tasks(pid):
         call = procfs.read_or_empty(task / "syscall")
         if _CALLS is not None and call:
-            if _is_file_call(task, call, _CALLS):
+            if _is_save_call(task, call, _CALLS):
                 yield task.name, call
-        # The state D alone says less: FUSE does not use it, and a stuck GPU driver does.
-        elif (stat := procfs.read_stat(f"{pid}/task/{task.name}")) is not None and stat.state == "D":
+        # State D says less, but it is all that is known, and a save must not be cut short.
+        elif _is_uninterruptible(pid, task):
             yield task.name, ""
 
 
-def _is_file_call(task: Path, call: str, calls: _Calls) -> bool:
-    """`call` has the call's number, and its arguments in hexadecimal. Outside a call, it begins with no digit."""
-    name, *arguments = call.split()
-    if not name.isdigit():
-        return False
-    number = int(name)
+def _is_save_call(task: Path, call: str, calls: _Calls) -> bool:
+    number, arguments = _parse_call(call)
     if number == calls.openat:
-        return bool(int(arguments[2], 16) & os.O_ACCMODE)  # not for reading alone
-    if number in calls.on_descriptor and (descriptor := int(arguments[0], 16)) > 2:
-        with contextlib.suppress(OSError):
-            # A socket or an unnamed pipe has a link such as `socket:[12345]`.
-            return (task / "fd" / str(descriptor)).readlink().is_absolute()
-    return number in calls.on_files
+        return bool(arguments[2] & os.O_ACCMODE)  # not for reading alone
+    if number in calls.writes:
+        return arguments[0] > 2 and bool(_path_of(task, arguments[0]))
+    return number == calls.close or number in calls.on_files
+
+
+def _parse_call(text: str) -> tuple[int | None, list[int]]:
+    """Return the number and the arguments in /proc/PID/syscall. Outside a call, that begins with no digit."""
+    words = text.split()
+    if not words or not words[0].isdigit():
+        return None, []
+    return int(words[0]), [int(word, 16) for word in words[1:]]
+
+
+def _path_of(task: Path, descriptor: int) -> str:
+    """Return "" for a socket or an unnamed pipe, which has a link such as `socket:[12345]`."""
+    with contextlib.suppress(OSError):
+        if (link := (task / "fd" / str(descriptor)).readlink()).is_absolute():
+            return str(link)
+    return ""
 
 
 def is_loader_worker(pid: int) -> bool:

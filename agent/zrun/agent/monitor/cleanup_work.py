@@ -12,7 +12,7 @@ from typing import Final
 
 from zrun.agent.decisions.events import WorkMeasured
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.monitor.blocked_threads import file_calls
+from zrun.agent.monitor.blocked_threads import save_calls
 from zrun.agent.monitor.process_sample import BUSY_IO, LEAST_BYTES_PER_S, WINDOW_S, WORKING_CPU
 from zrun.agent.monitor.sampler import Sampler, Totals, began_since, transferred
 from zrun.core.host import procfs
@@ -99,6 +99,6 @@ def _sample(worker: WorkerRecord, rank_pids: set[int], sampler: Sampler, fault_a
     return _Sample(
         totals,
         collectives=worker.heartbeat.collectives_entered if worker.heartbeat is not None else 0,
-        file_calls=frozenset(call for pid in totals.family for call in file_calls(pid)),
+        file_calls=frozenset(call for pid in totals.family for call in save_calls(pid)),
         written_by_old_children=sum(count for pid, count in totals.written_by_pid.items() if pid not in others),
     )

@@ -41,7 +41,7 @@ class ProcessSample:
     totals: Totals
     """Those at the end of the last window."""
     state: str = "?"
-    """The letter from /proc: R runs, S sleeps, D waits for I/O, and T or t is stopped. "?" if there is no process."""
+    """The letter from /proc: R runs, S sleeps, D is uninterruptible, and T or t is stopped. "?" without a process."""
     stopped_s: float = 0.0
     """How long it has been stopped."""
     worked_at: float = 0.0

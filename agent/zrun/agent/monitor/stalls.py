@@ -7,7 +7,7 @@ from typing import Final
 
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor import work
-from zrun.agent.monitor.blocked_threads import is_loader_worker, waits_for_file_system
+from zrun.agent.monitor.blocked_threads import find_block, is_loader_worker
 from zrun.agent.monitor.process_sample import STILL_S, time_suspended
 from zrun.agent.monitor.sampler import Sampler, Totals
 from zrun.core.ipc.heartbeat import Flag
@@ -23,6 +23,7 @@ class _Stall:
     meter: work.WorkMeter
     threads_read_at: float
     blocked_at: float = -math.inf
+    uninterruptible_at: float = -math.inf
     loader_workers: list[int] = field(default_factory=list)
 
 
@@ -44,6 +45,8 @@ class Stalls:
         # It has lately waited for a file system, or for the console to take its output.
         if now - stall.blocked_at < 2 * _THREADS_EVERY_S:
             return Wait.BLOCKED
+        if now - stall.uninterruptible_at < 2 * _THREADS_EVERY_S:
+            return Wait.UNINTERRUPTIBLE
         # Traffic must not hide a deadlocked worker. Polling says less, since it counts only if all ranks poll.
         if found in (None, Wait.POLLS) and stall.meter.has_steady_traffic and not stall.meter.works:
             return Wait.TRAFFIC
@@ -78,13 +81,18 @@ class Stalls:
             is_held_back = totals.output_stats != before.output_stats and totals.printed_bytes == before.printed_bytes
             suspended_s = time_suspended(now - before.at)
             stall.meter.record(totals, disturbed=self._sampler.may_be_dumping(before.at), suspended_s=suspended_s)
-            if is_held_back or self._waits_for_storage(stall, totals.family, now):
+            if is_held_back:
                 stall.blocked_at = now
+            else:
+                self._look_for_block(stall, totals.family, now)
         stall.loader_workers = loader_workers
 
-    def _waits_for_storage(self, stall: _Stall, family: Sequence[int], now: float) -> bool:
+    def _look_for_block(self, stall: _Stall, family: Sequence[int], now: float) -> None:
+        block = None
         if now - stall.threads_read_at >= _THREADS_EVERY_S:
             stall.threads_read_at = now
-            if any(map(waits_for_file_system, family)):
-                return True
-        return self._sampler.storage_may_block(now - stall.began_at)
+            block = find_block(family)
+        if block is Wait.BLOCKED or self._sampler.storage_may_block(now - stall.began_at):
+            stall.blocked_at = now
+        elif block is Wait.UNINTERRUPTIBLE:
+            stall.uninterruptible_at = now
