@@ -139,8 +139,8 @@ class HeartbeatMonitor:
             if (stack := self.stack_activity.take_new(worker.heartbeat)) is not None:
                 self._waiting.examine(worker.rank, worker.pid, progress_mark, stack, worker.bound_socket_inodes)
                 self._waiting.examine_children(worker, moved_at(worker.heartbeat), self._rank_pids)
-            found = self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed)
-            if wait := self._stalls.choose_wait(worker.rank, found, now):
+            other_wait = self._waiting.reason(worker.rank, worker.pid, progress_mark, now, disturbed=disturbed)
+            if wait := self._stalls.choose_wait(worker.rank, other_wait, now):
                 waits[worker.rank] = wait
         return waits
 

@@ -37,20 +37,20 @@ class Stalls:
     def works(self, rank: int) -> bool:
         return rank in self._stalls and self._stalls[rank].meter.works
 
-    def choose_wait(self, rank: int, found: Wait | None, now: float) -> Wait | None:
-        """Return what the rank waits for. `found` is what waiting.py has found, if anything."""
+    def choose_wait(self, rank: int, other_wait: Wait | None, now: float) -> Wait | None:
+        """Return what the rank waits for. `other_wait` is what waiting.py has found, if anything."""
         stall = self._stalls.get(rank)
         if stall is None:
-            return found
+            return other_wait
         # It has lately waited for a file system, or for the console to take its output.
         if now - stall.blocked_at < 2 * _THREADS_EVERY_S:
             return Wait.BLOCKED
         if now - stall.uninterruptible_at < 2 * _THREADS_EVERY_S:
             return Wait.UNINTERRUPTIBLE
         # Traffic must not hide a deadlocked worker. Polling says less, since it counts only if all ranks poll.
-        if found in (None, Wait.POLLS) and stall.meter.has_steady_traffic and not stall.meter.works:
+        if other_wait in (None, Wait.POLLS) and stall.meter.has_steady_traffic and not stall.meter.works:
             return Wait.TRAFFIC
-        return found
+        return other_wait
 
     def update(self, worker: WorkerRecord, totals: Totals, moved_at: float) -> None:
         """`moved_at` is the time of the rank's last progress."""
