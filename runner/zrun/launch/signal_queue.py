@@ -4,6 +4,8 @@ import os
 import select
 import signal
 from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, Final, Self
 
@@ -24,6 +26,13 @@ def exit_until_queued(numbers: Iterable[int]) -> None:
 def _exit_as_preempted(_number: int, _frame: FrameType | None) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # as in `protect_exit_code`
     raise SystemExit(Exit.PREEMPTED)
+
+
+def is_in_foreground() -> bool:
+    """Whether this process is in the foreground of a terminal, whose Ctrl-C reaches its whole process group."""
+    with suppress(OSError), Path("/dev/tty").open("rb") as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False
 
 
 class SignalQueue:

@@ -20,7 +20,7 @@ class BlockStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     proceeds: bool = False
     """A rank is in a block, and is not waiting for other ranks."""
     works: bool = False
-    """A rank is in a block, and has shown work lately."""
+    """A rank is in a block, and has shown work lately. With `Ending.spares_work`, it need not be in a block."""
     saves: bool = False
     """A rank's save is writing, or is blocked in a file system. That rank need not be in a block."""
     exits: bool = False

@@ -160,6 +160,8 @@ class Ending(msgspec.Struct, frozen=True):
     """How long `signal` is held back from ranks that cannot stop at a common step."""
     save_s: float = 0.0
     """For a stop that was requested after a fault: how long the kill waits for a save in the script's cleanup."""
+    spares_work: bool = False
+    """After Ctrl-C at a terminal: `within_s` counts from the script's last work or output."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):

@@ -233,6 +233,40 @@ def test_after_ctrl_c_an_export_outlasts_the_grace_period(flags):
     assert "stop_grace was over" in warning(play)
 
 
+AT_TERMINAL = Ending(End.SAVE, 120.0, "why", signal="INT", signalled=True, spares_work=True)
+
+
+def interrupted(flags, how):
+    play = Play().running()
+    beats = ({"flags": flags}, {"flags": flags})
+    seconds_to_kill(play, beats, within_s=1)
+    play.say(ordered(how))
+    return play, beats
+
+
+@pytest.mark.parametrize("flags", [Flag.HANDED_OVER, Flag(0)], ids=["after zrun's save", "without one"])
+@pytest.mark.parametrize("work", ["computing", "moving_data", "printing"])
+def test_after_ctrl_c_at_a_terminal_the_grace_period_counts_from_the_last_work(flags, work):
+    play, beats = interrupted(flags, AT_TERMINAL)
+    for _ in range(4):
+        assert seconds_to_kill(play, beats, within_s=100) is None
+        assert seconds_to_kill(play, beats, within_s=1, **{work: [0]}) is None
+    assert seconds_to_kill(play, beats) == about(120.75)
+
+
+@pytest.mark.parametrize(("how", "work"), [(AT_TERMINAL, {}), (CTRL_C, {"printing": [0], "computing": [0]})])
+def test_an_idle_script_and_a_launchers_ranks_keep_their_grace_period(how, work):
+    play, beats = interrupted(Flag.HANDED_OVER, how)
+    assert seconds_to_kill(play, beats, **work) == about(120)
+
+
+@pytest.mark.parametrize("request_order", [Ending(End.KILL, 2.0, "why"), CTRL_C], ids=["Ctrl-C", "a stop"])
+def test_a_further_request_ends_a_script_that_keeps_working(request_order):
+    play, beats = interrupted(Flag.HANDED_OVER, AT_TERMINAL)
+    assert seconds_to_kill(play, beats, computing=[0]) is None
+    assert killed(play.say(ordered(request_order))) or seconds_to_kill(play, beats, within_s=2, computing=[0])
+
+
 @pytest.mark.parametrize("stop", [ending(1, End.SAVE, 120.0), ordered(Ending(End.SAVE, 120.0, "why", signalled=True))])
 def test_a_stop_and_a_preemption_keep_their_grace_period(stop):
     play = Play().running()

@@ -1,6 +1,7 @@
 """The viewer's output, signal handling and exit codes, against a fake coordinator."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -28,6 +29,8 @@ from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
 polling.GONE_AFTER_S = 600.0 if "patient" in sys.argv else 0.5
 folder = RunFolder(Path(sys.argv[1]))
+if "terminal" in sys.argv:
+    terminal = open(sys.argv[-1])  # a session's leader acquires the first that it opens
 try:
     sys.exit(follow.Viewer(
         Target(folder.job, "gpt2", folder, sys.argv[3]), owns_job=sys.argv[2] == "owner", as_json="json" in sys.argv,
@@ -56,6 +59,7 @@ class Watching:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
+            start_new_session=True,  # without the terminal from which the tests may run
         )
         self.out: list[str] = []
         self.err: list[str] = []
@@ -196,6 +200,23 @@ def test_ctrl_c_stops_gracefully_a_second_one_at_once_and_the_code_is_130(
     until("a stop at once", lambda: ("stop", {"now": True}) in fake.told)
     fake.finish("STOPPED")
     assert viewer.end() == 130
+
+
+def test_ctrl_c_at_a_terminal_says_so_and_a_later_term_asks_for_an_ordinary_stop(
+    make_run: MakeRun, coordinator: Callable[..., Any], watch: Callable[..., Watching]
+) -> None:
+    folder = make_run("gpt2-0000aa")
+    fake = coordinator(folder)
+    keyboard_fd, terminal_fd = os.openpty()
+    with os.fdopen(keyboard_fd, "wb", buffering=0) as keyboard, os.fdopen(terminal_fd, "rb"):
+        viewer = watch(folder, "owner", "", "terminal", os.ttyname(terminal_fd))
+        viewer.wait_for("RUNNING")
+        keyboard.write(b"\x03")
+        until("a stop", lambda: ("stop", {"signal": "INT", "at_terminal": True}) in fake.told)
+        viewer.send(signal.SIGTERM)
+        until("an ordinary stop", lambda: ("stop", {}) in fake.told)
+        fake.finish("STOPPED")
+        assert viewer.end() == 130
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])

@@ -12,6 +12,7 @@ OWN_COMMANDS = [
     ("stop", {}),
     ("stop", {"now": True}),
     ("stop", {"signal": "INT"}),
+    ("stop", {"signal": "INT", "at_terminal": True}),
     ("preempt", {}),
     ("preempt", {"signal": "USR1"}),
     ("save", {}),

@@ -184,6 +184,7 @@ class WorkMeasured:
     """The job's folders do not answer the agent either."""
     logging: frozenset[int] = frozenset()
     """Those of `writing` whose only writes were slow ones by a child that is older than the fault."""
+    printing: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

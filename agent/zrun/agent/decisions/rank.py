@@ -103,6 +103,7 @@ class WorkerRecord:
     computed_at: float = -math.inf
     moved_data_at: float = -math.inf
     wrote_at: float = -math.inf
+    printed_at: float = -math.inf
     measured_from_step: int | None = None
     """The step that it had completed when these measurements began."""
 

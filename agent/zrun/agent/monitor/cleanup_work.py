@@ -54,6 +54,7 @@ class CleanupWork:
         moving_data = set()
         writing = set()
         logging = set()
+        printing = set()
         for pid in earlier.keys() & rank_pids:
             sample = self._samples[pid]
             before = earlier[pid].totals
@@ -65,6 +66,8 @@ class CleanupWork:
                 computing.add(pid)
             if written > 0 or (after.read_bytes - before.read_bytes) + traffic >= LEAST_BYTES_PER_S * elapsed_s:
                 moving_data.add(pid)
+            if after.output_stats != before.output_stats:
+                printing.add(pid)
 
             # The output reaches its files with a delay, so a rank that prints much may seem to write a part of that.
             least_written = max(LEAST_BYTES_PER_S * elapsed_s, printed)
@@ -78,9 +81,13 @@ class CleanupWork:
                 by_old_children = sample.written_by_old_children - earlier[pid].written_by_old_children
                 if written - by_old_children < least_written and by_old_children < BUSY_IO * elapsed_s:
                     logging.add(pid)
-        is_stalled = sampler.storage_may_block(math.inf)
         return WorkMeasured(
-            frozenset(computing), frozenset(moving_data), frozenset(writing), is_stalled, frozenset(logging)
+            computing=frozenset(computing),
+            moving_data=frozenset(moving_data),
+            writing=frozenset(writing),
+            is_storage_stalled=sampler.storage_may_block(math.inf),
+            logging=frozenset(logging),
+            printing=frozenset(printing),
         )
 
 

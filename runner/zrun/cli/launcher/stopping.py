@@ -18,6 +18,7 @@ from zrun.core.states import JobState
 from zrun.decisions.final_save import SaveTimes
 from zrun.decisions.views.decoding import StatusView, last_incident
 from zrun.launch import stop_requests
+from zrun.launch.signal_queue import is_in_foreground
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.task_signals import TaskSignals
 
@@ -47,6 +48,7 @@ class JobStopper:
         self._last_request: stop_requests.Request | None = None
         self._save_times: SaveTimes | None = None
         self._has_script_saved = False
+        self._is_at_terminal = False
         self._next_stop_file_check = 0.0
 
     @property
@@ -73,7 +75,11 @@ class JobStopper:
             self._display.message("exiting; an immediate stop was requested")
             return Exit.INTERRUPTED
         if self.interrupt_count == 1:
-            self._request(stop_requests.passing_on(signal.SIGINT), "{}; press Ctrl-C again to stop immediately")
+            action, options = stop_requests.passing_on(signal.SIGINT)
+            self._is_at_terminal = is_in_foreground()
+            if self._is_at_terminal:
+                options["at_terminal"] = True
+            self._request((action, options), "{}; press Ctrl-C again to stop immediately")
         else:
             self.pending_request = ("stop", {"now": True})
             self._display.message("stopping immediately")
@@ -88,8 +94,10 @@ class JobStopper:
         if number == signal.SIGTERM and term_stops and slurm_job.request_for_term() == "stop":
             self._request(("stop", {}), "TERM: {}")
             return
-        if self.interrupt_count:
-            return  # Ctrl-C has asked for a stop already, which must not become a preemption
+        if self.interrupt_count:  # Ctrl-C has asked for a stop already, which must not become a preemption
+            if self._is_at_terminal:  # but a script that keeps working must no longer outlast the grace period
+                self.pending_request = self.pending_request or ("stop", {})
+            return
 
         # A script that zrun does not save for is ended by SIGTERM, or by this very signal if it `is_passed` on.
         request = stop_requests.passing_on(number) if is_passed else ("preempt", {})

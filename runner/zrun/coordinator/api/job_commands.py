@@ -43,6 +43,8 @@ class _SignalBody(RequestBody):
 
 class StopBody(_SignalBody):
     now: bool = False
+    at_terminal: bool | None = None
+    """The request comes from Ctrl-C at a terminal, where the user can press it again."""
 
 
 class PreemptBody(_SignalBody):
@@ -109,4 +111,4 @@ def job_commands_router(commands: Commands) -> APIRouter:
 
 
 def _options(body: _SignalBody | None) -> dict[str, Any]:
-    return body.model_dump(include={"signal", "killed_in_s"}, exclude_none=True) if body else {}
+    return body.model_dump(include={"signal", "killed_in_s", "at_terminal"}, exclude_none=True) if body else {}

@@ -33,6 +33,7 @@ _LONGEST_BODY: Final = 99
 class _Body(msgspec.Struct, forbid_unknown_fields=True):
     signal: str | None = None
     now: bool | msgspec.UnsetType = msgspec.UNSET
+    at_terminal: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 def serve_launch(commands: Commands, full_api: ASGIApp) -> ASGIApp:
@@ -103,12 +104,14 @@ async def _execute(commands: Commands, request: Request, record: JobRecord, what
         body = msgspec.json.decode(text, type=_Body)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    if body.now is not msgspec.UNSET and what != "stop":
-        return None  # only a stop can be immediate
+    if (body.now is not msgspec.UNSET or body.at_terminal is not msgspec.UNSET) and what != "stop":
+        return None  # only a stop has these fields
     if body.signal is not None and (body.signal not in CATCHABLE_SIGNALS or what == "save"):
         return None  # the signal must be one that a script can handle, and a save takes none
 
-    options = {"signal": body.signal} if body.signal else {}
+    options: dict[str, Any] = {"signal": body.signal} if body.signal else {}
+    if body.at_terminal is not msgspec.UNSET:
+        options["at_terminal"] = body.at_terminal
     what = "stop_now" if body.now is True else what
     try:
         accepted = await accept_command(commands, request, record, what, options=options)

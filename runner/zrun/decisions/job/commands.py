@@ -38,8 +38,11 @@ def handle_command(context: EventContext, command: Command) -> None:
 
     match command.what:
         case "stop":
+            # Python alone sets no limit after Ctrl-C, whereas torchrun and the other launchers kill their ranks.
+            spares_work = bool(command.options.get("at_terminal")) and spec.is_typed_command
+            why = f"stop requested{who}"
             request_stop(
-                context, PendingStop("stop", End.SAVE, spec.stop_grace_s, f"stop requested{who}", signal=signal)
+                context, PendingStop("stop", End.SAVE, spec.stop_grace_s, why, signal=signal, spares_work=spares_work)
             )
             _expect_kill(context, command)
         case "stop_now":

@@ -256,6 +256,7 @@ def _ending(job: Job) -> Ending:
             signalled=signalled,
             hold_s=stop.hold_s,
             save_s=stop.save_s,
+            spares_work=stop.spares_work,
         )
 
     if job.spec is not None and job.spec.observe and incident is not None:
@@ -301,4 +302,6 @@ def _normalize(order: JobOrder) -> JobOrder:
 
 
 def _normalize_ending(ending: Ending) -> Ending:
-    return Ending(ending.how, ending.within_s, "", hold_s=ending.hold_s, save_s=ending.save_s)
+    return Ending(
+        ending.how, ending.within_s, "", hold_s=ending.hold_s, save_s=ending.save_s, spares_work=ending.spares_work
+    )

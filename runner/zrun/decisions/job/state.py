@@ -483,6 +483,8 @@ class PendingStop:
     """How long that signal waits for the script's next save."""
     save_s: float = 0.0
     """If the request came after a fault: how long the kill waits for a save in the script's cleanup."""
+    spares_work: bool = False
+    """After Ctrl-C at a terminal: the grace period counts from the script's last work or output."""
 
     def as_kill(self) -> "PendingStop":
         """Return the same request, but with the workers killed within 2 s instead of stopped gracefully."""

@@ -19,7 +19,7 @@ from zrun.decisions.job.orders import KILL_S
 from zrun.decisions.job.recovery.faults import force_stop
 from zrun.decisions.job.recovery.save_wait import next_save_wait_s
 from zrun.decisions.job.state import Conclusion, PendingStop
-from zrun.decisions.job.stop_hangs import cancel_fault_timers
+from zrun.decisions.job.stop_hangs import cancel_fault_timers, works_after_ctrl_c
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 from zrun.wire.order import End
@@ -86,14 +86,23 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
     how = End.KILL if End.KILL in {old.how, new.how} else old.how
     allowed_s = min(old.within_s, new.within_s)
     force = old.by_force or new.by_force
-    if (what, how, allowed_s, force) == (old.what, old.how, old.within_s, old.by_force):
+    spares_work = old.spares_work and new.spares_work
+    if (what, how, allowed_s, force, spares_work) == (old.what, old.how, old.within_s, old.by_force, old.spares_work):
         context.record("command-ignored", what=new.what, why=f"already in progress: {old.why}")
         return
 
     hold_s = min(old.hold_s, new.hold_s)
     save_s = 0.0 if force else old.save_s
     context.job.pending_stop = replace(
-        old, what=what, how=how, within_s=allowed_s, why=new.why, by_force=force, hold_s=hold_s, save_s=save_s
+        old,
+        what=what,
+        how=how,
+        within_s=allowed_s,
+        why=new.why,
+        by_force=force,
+        hold_s=hold_s,
+        save_s=save_s,
+        spares_work=spares_work,
     )
     _set_stop_timer(context, allowed_s)
     context.set_reason(new.why)
@@ -108,10 +117,11 @@ def _set_stop_timer(context: EventContext, allowed_s: float) -> None:
 
 
 def handle_grace_expired(context: EventContext) -> None:
-    """Kill the remaining workers, unless the script is still saving after Ctrl-C."""
+    """Kill the remaining workers, unless the script is still saving or working after Ctrl-C."""
     job = context.job
     is_ctrl_c = job.pending_stop is not None and job.pending_stop.signal == "INT"
-    if is_ctrl_c and job.latest_attempt is not None and job.latest_attempt.blocks.saves:
+    saves = is_ctrl_c and job.latest_attempt is not None and job.latest_attempt.blocks.saves
+    if saves or works_after_ctrl_c(job):
         context.set_timer(STOP, GUARD_S)
     else:
         force_stop(context, "the grace period expired")

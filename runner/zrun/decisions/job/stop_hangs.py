@@ -11,6 +11,7 @@ from zrun.decisions.job.incidents import legacy_waits
 from zrun.decisions.job.incidents.evidence import SETTLE
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, force_stop
+from zrun.decisions.job.state import Job
 from zrun.decisions.policy import Policy
 from zrun.wire.order import End
 
@@ -20,12 +21,18 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     job = context.job
     if event.attempt != job.attempt or any(node.stopped_at is not None for node in members(job)):
         return  # the report is about an earlier attempt, or the ranks may be saving
-    if not _is_stalled(event):
+    if not _is_stalled(event) or (works_after_ctrl_c(job) and not event.provable):
         context.cancel_timers(PATIENCE)
     elif event.provable or event.timed_out:
         force_stop(context, event.roll_call)  # such as "3 of 4 ranks in all_reduce #17; rank 2 missing"
     else:
         _start_patience_timer(context, event)
+
+
+def works_after_ctrl_c(job: Job) -> bool:
+    """Whether the script has got Ctrl-C at a terminal, and has worked or printed within the last grace period."""
+    spares_work = job.pending_stop is not None and job.pending_stop.spares_work
+    return spares_work and job.latest_attempt is not None and job.latest_attempt.blocks.works
 
 
 def _is_stalled(event: Suspected | None) -> bool:
@@ -36,7 +43,7 @@ def _is_stalled(event: Suspected | None) -> bool:
 
 
 def handle_patience_expired(context: EventContext) -> None:
-    if all(node.stopped_at is None for node in members(context.job)):
+    if all(node.stopped_at is None for node in members(context.job)) and not works_after_ctrl_c(context.job):
         force_stop(context, "a rank hangs")
 
 

@@ -8,7 +8,8 @@ saves. Otherwise the kill comes at the first of these:
     LIMIT_S    in all
 
 All nodes wait, also those without a block: a rank in a block may need their store, and NCCL ends a process whose peer
-is gone. After Ctrl-C, a save likewise extends the grace period of the script's handler.
+is gone. After Ctrl-C, a save likewise extends the grace period of the script's handler. With `Ending.spares_work`,
+that period also begins anew whenever the script works or prints.
 """
 
 import math
@@ -32,7 +33,7 @@ WRITE_PAUSE_S: Final = 10.0
 _STILL_S: Final = 0.75
 """The first part of AWAIT_S. A shorter wait is not reported, since a sharded save has many."""
 _EXTENSION_S: Final = 1.0
-"""How far ahead a save keeps the end of the grace period after Ctrl-C."""
+"""How far ahead a save or work keeps the end of the grace period after Ctrl-C."""
 _AFTER_LOOP: Final = (Phase.EXIT, Phase.DONE)
 
 
@@ -43,6 +44,8 @@ def record_work(state: NodeState, event: WorkMeasured) -> None:
             worker.measured_from_step = step
         if worker.pid in event.moving_data:
             worker.moved_data_at = state.now
+        if worker.pid in event.printing:
+            worker.printed_at = state.now
         # A rank that waits for others uses its CPU only to spin.
         if worker.pid in event.computing and not _awaits_peers(worker):
             worker.computed_at = state.now
@@ -77,12 +80,13 @@ def drive_blocks(state: NodeState, ending: Ending | None) -> None:
         return
 
     watch.since = state.now if watch.since is None else watch.since
-    watch.status = _local_status(state, watch.since, is_interrupted=is_interrupted)
-    job_status = _job_status(state)
-    if is_interrupted:
-        _extend_grace(state, saves=job_status.saves)
+    if ending is not None and is_interrupted:
+        watch.status = _status_after_ctrl_c(state, ending)
+        _extend_grace(state, _job_status(state))
         return
 
+    watch.status = _local_status(state, watch.since)
+    job_status = _job_status(state)
     is_stranded = job_status.in_block and not job_status.proceeds and not job_status.all_in_blocks
     watch.stranded_since = (watch.stranded_since or state.now) if is_stranded else None
     if job_status.in_block or job_status.exits:
@@ -151,12 +155,9 @@ def _job_status(state: NodeState) -> BlockStatus:
     )
 
 
-def _local_status(state: NodeState, since: float, *, is_interrupted: bool) -> BlockStatus:
+def _local_status(state: NodeState, since: float) -> BlockStatus:
     now = state.now
     living = _living(state)
-    if is_interrupted:
-        return BlockStatus(saves=any(_saves(worker, now, cleans_up=True) for worker in living))
-
     for worker in living:
         worker.block_since = (worker.block_since or now) if worker.is_in_block else None
         worker.awaits_since = (worker.awaits_since or now) if _awaits_peers(worker) else None
@@ -229,9 +230,20 @@ def _is_interrupted(state: NodeState, ending: Ending | None) -> bool:
     return has_left_loop or record.term_signal_sent_at is not None
 
 
-def _extend_grace(state: NodeState, *, saves: bool) -> None:
+def _status_after_ctrl_c(state: NodeState, ending: Ending) -> BlockStatus:
+    living = _living(state)
+    times = (
+        at for worker in living for at in (worker.computed_at, worker.moved_data_at, worker.wrote_at, worker.printed_at)
+    )
+    return BlockStatus(
+        works=ending.spares_work and any(state.now < at + ending.within_s for at in times),
+        saves=any(_saves(worker, state.now, cleans_up=True) for worker in living),
+    )
+
+
+def _extend_grace(state: NodeState, status: BlockStatus) -> None:
     record = state.record
-    if saves:
+    if status.saves or status.works:
         record.ending_until = max(record.ending_until, state.now + _EXTENSION_S)
         record.kill_at = max(record.kill_at, record.ending_until)
     elif state.now >= max(record.ending_until, record.kill_at) and (living := record.living_workers):

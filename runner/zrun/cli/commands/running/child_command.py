@@ -8,7 +8,6 @@ communicate through the files of a CommandFolder.
 import os
 import signal
 import subprocess
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -26,7 +25,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.core.strings.secret_references import reveal_words
 from zrun.launch.command_form import explain_refusal
-from zrun.launch.signal_queue import SignalQueue
+from zrun.launch.signal_queue import SignalQueue, is_in_foreground
 from zrun.launch.supervisor.process import become_subreaper, reap_children
 from zrun.spec.job import JobSpec
 from zrun.spec.launchers.translate import LAUNCHERS
@@ -138,7 +137,7 @@ def _follow(
 
             # No launch is running, so end the command at once.
             folder.request_exit(processes.status_after(number))
-            if number == signal.SIGINT and _is_in_foreground():
+            if number == signal.SIGINT and is_in_foreground():
                 return _CommandEnd()  # the terminal has sent Ctrl-C to the command too, and it must not arrive twice
             return _CommandEnd(ending_signal=number)
 
@@ -163,13 +162,6 @@ def _follow(
 def _has_rest(spec: JobSpec) -> bool:
     """A bare launcher has nothing left to run after its launch, but a shell script may."""
     return Path(spec.run[0]).name not in LAUNCHERS
-
-
-def _is_in_foreground() -> bool:
-    """Whether Ctrl-C has reached the command's processes too."""
-    with suppress(OSError), Path("/dev/tty").open("rb") as terminal:
-        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    return False
 
 
 def _explain_early_end(spec: JobSpec, folder: CommandFolder, end_code: int, child_status: int | None) -> None:
