@@ -55,14 +55,16 @@ def test_the_work_of_a_real_process(action, works):
         worker = WorkerRecord(0, rank.pid)
 
         def look(now):
-            rank.stdout.read(1)
             sample.measure(worker, now, now, sampler, set())
             stalls.update(worker, sample.totals, 0.0)
             return stalls.works(0)
 
         try:
-            assert not look(1.0)
+            rank.stdout.read(1)
+            # A longer time between two measurements would count as a suspension.
+            assert not any(look(float(now)) for now in range(1, 16))
             rank.send_signal(signal.SIGUSR1)
+            rank.stdout.read(1)
             assert look(16.0) is works
             stalls.update(worker, sample.totals, 16.0)
             assert not stalls.works(0), "work from before its last progress"
