@@ -18,6 +18,7 @@ PAGES_BESIDE_THE_CODE = [
     "examples/README.md",
     "dashboard/README.md",
     "benchmarks/records/README.md",
+    "tests/README.md",
     "tests/golden/README.md",
     "tests/null_gpu/README.md",
 ]

@@ -1,4 +1,4 @@
-"""Checks that the walks through the source on the architecture page cite code that exists."""
+"""Checks that the architecture page's walks and the contributor's recipes cite code that exists."""
 
 import ast
 import re
@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/internals/architecture.md"
+CITING_PAGES = (PAGE, PAGE.parents[1] / "contributing.md")
 WALKS = ("A launch", "A step", "A hang", "A restart", "Taking over a launch")
 CITATION = re.compile(r"`([\w.]+)` in \[([^]]+)\]\(([^)]+)\)")
 """For example: `Viewer.run` in [cli/launcher/follow.py](../../runner/zrun/cli/launcher/follow.py)"""
@@ -18,10 +19,12 @@ def steps(walk):
 
 
 def definitions(scope, prefix=""):
-    """Yield the names of the functions and classes, and `Class.method` for their methods."""
+    """Yield the names of the functions, classes and constants, and `Class.method` for their methods."""
     for node in scope.body:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             yield prefix + node.name
+        if isinstance(node, ast.Assign):
+            yield from (prefix + ast.unparse(target) for target in node.targets)
         if isinstance(node, ast.ClassDef):
             yield from definitions(node, f"{prefix}{node.name}.")
 
@@ -32,16 +35,18 @@ def test_every_step_of_a_walk_cites_its_code(walk):
     assert [step for step in steps(walk) if not CITATION.search(step)] == []
 
 
-def test_every_cited_name_is_defined_in_its_file():
+@pytest.mark.parametrize("page", CITING_PAGES, ids=lambda page: page.name)
+def test_every_cited_name_is_defined_in_its_file(page):
     missing = [
         f"{name} in {path}"
-        for name, _, path in CITATION.findall(PAGE.read_text())
-        if name not in definitions(ast.parse((PAGE.parent / path).read_text()))
+        for name, _, path in CITATION.findall(page.read_text())
+        if name not in definitions(ast.parse((page.parent / path).read_text()))
     ]
     assert missing == []
 
 
-def test_a_link_that_shows_a_path_leads_there():
-    links = re.findall(r"\[(\w+/[\w/.]+)\]\(([^)]+)\)", PAGE.read_text())
+@pytest.mark.parametrize("page", CITING_PAGES, ids=lambda page: page.name)
+def test_a_link_that_shows_a_path_leads_there(page):
+    links = re.findall(r"\[(\w+/[\w/.]+)\]\(([^)]+)\)", page.read_text())
     assert links
     assert [(shown, path) for shown, path in links if not path.endswith(f"/{shown}")] == []
