@@ -24,7 +24,7 @@ from zrun.core.errors import Exit
 from zrun.core.host import atomic_files, procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc
 from zrun.core.ipc.command_folder import CommandFolder
-from zrun.core.ipc.events import has_spawned_group
+from zrun.core.ipc.events import admission_path, has_spawned_group
 from zrun.core.strings.redact import Redactor
 
 # Two messages that the host may print when the command has ended.
@@ -167,7 +167,7 @@ class Escapes:
         if self._may_join(stat.pid) and (has_spawned_group() or now - self._first_seen[stat.proc] < JOIN_S):
             return ""
 
-        if self._is_rank(stat.pid) and program_of(stat.pid).startswith("python"):
+        if self._is_rank(stat.pid) and program_of(stat.pid).startswith("python") and not _works_for_rank(stat):
             rank_count = procfs.environ(stat.pid).get(b"LOCAL_WORLD_SIZE", b"N").decode()
             script = shlex.join(word for word in words[1:] if word != "-u")
             return (
@@ -175,6 +175,21 @@ class Escapes:
                 f"this in its place: zrun --nproc-per-node {rank_count} {script}"
             )
         return ""
+
+
+def _works_for_rank(stat: procfs.ProcessStat) -> bool:
+    """Whether the process descends from a rank that zrun watches, without a launcher between them.
+
+    Such a process has its rank variables from that rank, which may have set them itself, unseen by /proc.
+    """
+    if not (spool_dir := env.get(env.SPOOL_DIR)):
+        return False
+    ancestor = procfs.read_stat(stat.ppid)
+    while ancestor is not None and ancestor.pid != os.getpid() and not starts_launcher(_words(ancestor.pid)):
+        if admission_path(Path(spool_dir), ancestor.pid).exists():
+            return True
+        ancestor = procfs.read_stat(ancestor.ppid)
+    return False
 
 
 def _outside_jobs(pid: int) -> Iterator[int]:
