@@ -37,7 +37,12 @@ def in_two_files(attempt, _step):
     torch.save(attempt.save("model.pt").optimizers[0].state_dict(), "optimizer.pt")
 
 
-@pytest.mark.parametrize("save", [in_place, beside_an_export, in_two_files])
+def into_an_open_file(attempt, _step, name="last.pt"):
+    with Path(name).open("wb") as file:
+        attempt.save_all(file)
+
+
+@pytest.mark.parametrize("save", [in_place, beside_an_export, in_two_files, into_an_open_file])
 def test_the_job_is_warned_once(start, save):
     (warning,) = warnings(train(start(1), save))
     assert "overwrites its checkpoint in place" in warning
@@ -83,7 +88,13 @@ def only_weights(attempt, _step):
     attempt.save("model.pt")
 
 
-@pytest.mark.parametrize("save", [numbered_too, alternating, after_a_rename, with_a_copy, only_weights])
+def into_new_open_files(attempt, step):
+    into_an_open_file(attempt, step, f"step-{step}.pt")
+
+
+@pytest.mark.parametrize(
+    "save", [numbered_too, alternating, after_a_rename, with_a_copy, only_weights, into_new_open_files]
+)
 def test_other_ways_to_save_get_no_warning(start, save):
     assert warnings(train(start(1), save)) == []
 

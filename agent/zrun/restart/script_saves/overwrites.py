@@ -30,6 +30,9 @@ class OverwriteWarning:
         self._rank = rank
         self._ledger = ledger
         self._has_judged = False
+        self._step = 0
+        self._created_paths: set[Path] = set()
+        """The files that the save after `_step` has created. With `torch.save(state, file)`, each is reported twice."""
 
     def on_event(self, event: FileEvent) -> None:
         if self._has_judged or self._rank.rank != 0 or event.operation is not Operation.WRITE:
@@ -38,9 +41,9 @@ class OverwriteWarning:
         training = training_of(self._rank)
         if not training.step or training.source is StepSource.FRAMEWORK or staging.current() is not None:
             return
-        if Holds.OPTIMIZER not in (event.state_parts or Holds(0)):
+        if file_types.is_temporary(event.path) or self._is_new(event.path, training.step):
             return
-        if file_types.is_temporary(event.path) or not event.path.exists():
+        if Holds.OPTIMIZER not in (event.state_parts or Holds(0)):
             return
 
         entries = [entry for entry in self._ledger.read() if entry["rank"] == 0]
@@ -53,6 +56,15 @@ class OverwriteWarning:
                 "the script overwrites its checkpoint in place, and zrun knows of no other, so a fault during a save "
                 f"would destroy it. {_advise_safe_save(event.path)}"
             )
+
+    def _is_new(self, path: Path, step: int) -> bool:
+        """Note a write, and return whether its file did not exist before the save after `step`."""
+        if step != self._step:
+            self._step = step
+            self._created_paths.clear()
+        if not path.exists():
+            self._created_paths.add(path)
+        return path in self._created_paths
 
 
 def _checkpoint_files(saves: Sequence[Save]) -> set[Path]:
