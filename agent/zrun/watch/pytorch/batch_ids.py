@@ -139,6 +139,8 @@ class BatchNamer:
                 self._inputs.latest_pass = weakref.ref(pass_record.listener_data[ReadAhead])
 
         read_ahead = pass_record.listener_data[ReadAhead]
+        if pass_record.is_evaluation:
+            received_batches.note_evaluation(read_ahead.name)
         # A resume replays batches only to skip them.
         training = not (pass_record.is_evaluation or self._rank.is_replaying_batches)
 

@@ -9,7 +9,7 @@ with no computation between them therefore form one batch.
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.utils.data import IterableDataset
@@ -23,6 +23,11 @@ from zrun.watch.steps.training import training_of
 
 _MAX_MICRO_BATCHES: Final = 1024
 """The most micro-batches in one batch. A script that reads more without computing is taken to be skipping them."""
+
+
+class _StepStart(NamedTuple):
+    pass_name: str
+    computation_counts: object
 
 
 class ReceivedBatches:
@@ -44,6 +49,9 @@ class ReceivedBatches:
         self._pass_count = 0
         self._counts_at_batch_start: object = None
         """The `computation_counts` when the current batch began. None if no further micro-batch may join it."""
+        self._recorded_step = 0
+        self._step_start: _StepStart | None = None
+        """Set if a pass has given a step its first batch, until another pass gives a training batch."""
 
     @contextmanager
     def ignoring_batches(self) -> Iterator[None]:
@@ -95,6 +103,19 @@ class ReceivedBatches:
             self._add_micro_batch(batch, pass_name, training=training)
         self._rank.show_batch(self._current_id)
 
+    def note_evaluation(self, pass_name: str) -> None:
+        """Call at each read for an evaluation. Withdraw the batches of its pass, unless the script has trained on one.
+
+        A script that enters eval mode for each batch, as Ignite's examples do, reads the first one before that.
+        """
+        start = self._step_start
+        if start is None or start.pass_name != pass_name:
+            return
+        self._step_start = None
+        if start.computation_counts == self.computation_counts() and self._rank.batch_record is not None:
+            self._rank.batch_record.withdraw(self._recorded_step)
+            self._recorded_step = 0
+
     def skip_computation(self) -> None:
         """Keep the next batch apart from the current one, although nothing is computed between them."""
         self._counts_at_batch_start = None
@@ -118,6 +139,11 @@ class ReceivedBatches:
             if pass_name == self._pass_awaiting_training:
                 self._pass_awaiting_training = ""
                 self._data.begin_epoch(step)
+                if step != self._recorded_step:
+                    self._step_start = _StepStart(pass_name, self.computation_counts())
+            if self._step_start is not None and self._step_start.pass_name != pass_name:
+                self._step_start = None
+            self._recorded_step = step
             self._data.add(step, batch.samples, batch.stream.number if batch.stream is not None else None)
 
         if rank.batch_record is None:

@@ -10,7 +10,7 @@ Only the newest segments are kept. A line has `batch`, an id, and any of these:
     pass      with `step`: the number of the loader's pass in this process, the dataset's length and the world size
 
 A line such as {"step":41,"was":1} has no batch. It moves the batches of step 1 to step 41, once zrun has learned that
-the script has resumed.
+the script has resumed. The line {"step":41,"withdrawn":true} says that the step's batches so far were an evaluation's.
 
 A step that accumulates gradients over the batches A and B, with the ids shortened, leaves lines like these:
 
@@ -112,6 +112,10 @@ class RecordWriter:
         if self._written_bytes:  # an empty record has nothing to renumber
             self._append(f'{{"step":{step},"was":{was}')
 
+    def withdraw(self, step: int) -> None:
+        """Record that the batches filed under `step` so far do not belong to it."""
+        self._append(f'{{"step":{step},"withdrawn":true')
+
     def read(self) -> "RankRecord":
         """Return what has been written so far, or an empty record while the storage is stalled."""
         if self._storage is None:
@@ -170,6 +174,9 @@ class RankRecord:
         return cls([segment_path(folder, rank, number) for owner, number in list_segments(folder) if owner == rank])
 
     def _add(self, line: dict[str, Any]) -> None:
+        if "withdrawn" in line:
+            del self.steps[line["step"]], self.loader_pass_by_step[line["step"]]
+            return
         if "was" in line:
             self.steps[int(line["step"])] = self.steps.pop(line["was"])
             self.loader_pass_by_step[line["step"]] = self.loader_pass_by_step.pop(line["was"])
