@@ -328,3 +328,20 @@ def test_a_refused_fine_tuning_gets_the_command_that_goes_on(is_command, argumen
     text = " ".join(" ".join(format_verdict(decode_status(verdict_view(play.job)), "/run")).split())
     assert advice.format(job=play.job.job) in spell_out(text, "zrun train.py -t base.pt")
     assert "to continue after that" not in text
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_restart_that_fails_before_its_first_step_predicts_no_start_over(has_trained):
+    play = running().given(After(100), protected(), saved(20, resumable=False), verified(1, 27))
+    fails(play, 1, killed(1, step=28), step=27)
+    while not play.job.has_ended:
+        attempt = play.given(After(100)).job.attempt
+        play.given(heard("a", "running", attempt))
+        if has_trained:
+            play.given(started(attempt, None), protected(attempt=attempt), verified(attempt, 5))
+        fails(play, attempt, raised(0, step=6 if has_trained else None, phase="step" if has_trained else "setup"))
+    verdict = verdict_view(play.done())
+    text = " ".join(" ".join(format_verdict(decode_status(verdict), "/runs/one")).split())
+    assert verdict["resume_point"]["obstacle"] == "no-known-way"
+    assert ("would start over" in text, "no resume option" in text) == (has_trained, has_trained)
+    assert ("rely on the script to load /out/20.pt" in text) is not has_trained

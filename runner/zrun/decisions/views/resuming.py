@@ -145,6 +145,9 @@ def describe_point(point: ResumePoint) -> str:
     if point.obstacle is Obstacle.OLDER:
         return f"go back to an older checkpoint, as the last restart did, unless the script now loads {point.path}"
 
+    if point.has_failed_start:
+        return f"rely on the script to load {point.path}; a restart has failed before its first step"
+
     # `origin` is a checkpoint from before the job. A script that has read it evidently has its own way to resume.
     if point.obstacle in {Obstacle.NO_KNOWN_WAY, Obstacle.EXPORT} and point.origin:
         text = f"rely on the script, which read {point.origin} at its start, to load its newest save"

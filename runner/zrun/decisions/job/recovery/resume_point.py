@@ -77,6 +77,8 @@ class ResumePoint:
     """The one option that would help against the obstacle."""
     origin: str = ""
     """The checkpoint from before the job with which the script began. Its steps are not in `step`."""
+    has_failed_start: bool = False
+    """A restart has failed before its first step, perhaps inside the script's own load of `path`."""
 
 
 def find_resume_point(job: Job, snapshot_step: int | None = None) -> ResumePoint | None:
@@ -178,6 +180,7 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
     is_plain = protection.loop == "plain"
 
     advice = ""
+    has_failed_start = False
     zrun_is_saving = (
         protection.saver == "zrun" and job.latest_attempt is not None and not job.latest_attempt.state_refused
     )
@@ -201,6 +204,9 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
     elif save is not None and has_outside_ranks(job.attempts):
         obstacle = Obstacle.NO_KNOWN_WAY
         advice = "zrun passes it no checkpoint, because its process group has ranks outside this job."
+    elif use is Use.UNKNOWN and _has_failed_start(job):  # nothing shows that the script lacks a way to resume
+        obstacle = Obstacle.NO_KNOWN_WAY
+        has_failed_start = True
     elif save is not None:
         obstacle = Obstacle.IGNORED if use is Use.IGNORED else Obstacle.NO_KNOWN_WAY
         advice = advise_on_unused_save(
@@ -220,7 +226,23 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
         advice = "However, the script has resumed before in a way that zrun cannot follow, and may do so again."
 
     path = save.path if save else ""
-    return ResumePoint(ResumeKind.START, path=path, obstacle=obstacle, advice=advice, origin=job.script_origin)
+    return ResumePoint(
+        ResumeKind.START,
+        path=path,
+        obstacle=obstacle,
+        advice=advice,
+        origin=job.script_origin,
+        has_failed_start=has_failed_start,
+    )
+
+
+def _has_failed_start(job: Job) -> bool:
+    """Whether an attempt after the script's newest save has failed, and none has trained since that save."""
+    if job.script_save is None:
+        return False
+    restarts = [attempt for attempt in job.attempts if attempt.number > job.script_save.attempt]
+    has_failed = any(attempt.incident is not None for attempt in restarts)
+    return has_failed and not any(attempt.has_trained for attempt in restarts)
 
 
 def _name_missing(job: Job, by_code: dict[str, str]) -> tuple[str, ...]:
