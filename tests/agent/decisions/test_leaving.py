@@ -129,7 +129,7 @@ def test_each_survivors_log_ends_with_the_rank_that_failed() -> None:
     play.say(exited(0, signal="SIGKILL"), exited(1, signal="SIGKILL"), e.CleanupFinished([]))
     assert play.told == {
         0: "ended by zrun (SIGKILL): why",
-        1: "ended by zrun while its cleanup was still running: why",
+        1: "ended by zrun after its error, before it had exited: why",
     }
 
 

@@ -39,8 +39,8 @@ def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: 
     # The rank had reported its error, but zrun killed it before it could exit.
     if failure.kind in {FailureKind.RAISED, FailureKind.EXITED, FailureKind.OOM} and ended_by_us(worker):
         # `noticed` is a phrase such as "had caught ValueError: bad sample (data.py:10)".
-        meanwhile = f"it {failure.noticed}" if failure.noticed else "its cleanup was still running"
-        return f"ended by zrun while {meanwhile}{because}"
+        when = f"while it {failure.noticed}" if failure.noticed else "after its error, before it had exited"
+        return f"ended by zrun {when}{because}"
 
     # The rank has reported no exception, so no traceback in its log explains the exit.
     if failure.exception is None and failure.message:
