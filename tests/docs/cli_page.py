@@ -14,7 +14,7 @@ HEAD = """\
 
 [`zrun launch`](#zrun-launch) runs a job file. [In front of your command](your-command.md) and [in place of torchrun](torchrun.md), zrun takes the options of [`zrun run`](#zrun-run).
 
-Unless its section shows a usage, a subcommand takes one optional `JOB`. That is a job's id, a unique prefix of an id, the path of a run directory, or a name, which stands for the newest job of that name. The default is your newest job. zrun also [searches `./runs`](run-directory.md#finding-a-run).
+Unless its section shows a usage, a subcommand takes one optional `JOB`. That is a job's id, a unique prefix of an id, the path of a run directory, or a name, which stands for the newest job of that name. The default is your newest job, which the subcommand names on stderr if several jobs are live. zrun also [searches `./runs`](run-directory.md#finding-a-run).
 `DIR` is a checkpoint directory or its URL.
 
 | Shared option | Meaning | Subcommands |

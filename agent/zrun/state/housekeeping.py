@@ -73,7 +73,7 @@ def move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath
     if not any(checkpoint.step == step and checkpoint.state == "complete" for checkpoint in job_checkpoints):
         raise CheckpointError(
             f"{directory} has no complete checkpoint of step {step}",
-            hint="choose another with `zrun resume --step`",
+            hint=f"choose another with `zrun resume {job} --step STEP`",
             code=ErrorCode.CHECKPOINT_UNUSABLE,
         )
 

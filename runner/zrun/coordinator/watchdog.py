@@ -89,7 +89,8 @@ def _run_full_check(cluster: Cluster, job: JobRecord, current: AttemptRecord) ->
     # The journal may hold a suspicion from before the coordinator's restart, which this detector has not confirmed.
     if detector.active_suspicion is None and now - watch.detector_started_at >= SETTLED_S:
         clear_suspicion(cluster, job, "the coordinator was restarted and sees progress")
-    report_findings(cluster, job, current.number, [start_finding(detector.active_suspicion, watch.stall_lines)])
+    finding = start_finding(detector.active_suspicion, watch.stall_lines, job.id)
+    report_findings(cluster, job, current.number, [finding])
 
     check_stragglers(cluster, job, rows, node_of_rank, reports)
     # Store the durations that the detector has learned, so that a later detector can start from them.

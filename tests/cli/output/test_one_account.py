@@ -4,7 +4,9 @@ The real job machine plays each fault, and every view is rendered from its state
 """
 
 import json
+import re
 import time
+import traceback
 from dataclasses import replace
 
 import pytest
@@ -242,6 +244,44 @@ def test_the_advice_fits_the_cause(failure, advice, capsys):
     while not play.job.has_ended:
         goes_on(fails(play, play.job.attempt, failure, step=60).given(After(100)), play.job.attempt, 50)
     assert render(play, capsys)["verdict"].splitlines()[-1].split(maxsplit=1)[1].startswith(advice)
+
+
+@pytest.mark.parametrize(("failed_ranks", "suffix"), [([1], " [on rank 1]"), ([0, 1], ""), (range(64), "")])
+def test_a_checkpoint_exception_is_headlined_by_its_real_error(failed_ranks, suffix, capsys):
+    from torch.distributed.checkpoint.api import CheckpointException
+
+    from zrun.watch.errors.report import describe
+
+    cause = (RuntimeError("Missing key: head.bias.\nIts second line"), traceback.extract_stack()[-20:])
+    report = describe(CheckpointException("read", dict.fromkeys(failed_ranks, cause)))
+    failures = [raised(rank, report["exception"], message=report["message"]) for rank in (0, 1)]
+    views = render(fails(running(spec_of(restart=Restart(policy="never"))), 1, *failures), capsys)
+    for name in ("console", "verdict", "status", "webhook", "dashboard"):
+        assert f"CheckpointException: RuntimeError: Missing key: head.bias.{suffix}" in views[name], name
+    assert "dict_keys" not in views["console"] + views["verdict"] + views["status"]
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        raised(1, "OSError", message="[Errno 28] No space left on device"),
+        raised(1, message="a long message " * 30),
+        raised(1, message="a line\n" * 100),
+    ],
+    ids=["full-disk", "long-error", "many-lines"],
+)
+def test_each_suggested_command_names_the_job(failure, capsys):
+    play = running(spec_of(restart=Restart(policy="never"))).given(verified(1, 60))
+    text = " ".join(" ".join(render(fails(play, 1, failure, step=60), capsys).values()).split())
+    assert set(re.findall(r"`zrun (?:resume|incidents|status) ?([^`]*)`", text)) == {play.job.job}
+
+
+def test_a_rank_that_has_finished_is_neither_a_cause_nor_a_result_of_another_ranks_error(capsys):
+    finished = Failure(1, "a", FailureKind.EARLY, 0.5, exit_code=0)
+    play = running(spec_of(restart=Restart(policy="never"))).given(verified(1, 60))
+    verdict = render(fails(play, 1, finished, raised(0), step=60), capsys)["verdict"]
+    assert "rank 0 raised ValueError" in verdict
+    assert "rank 1" not in verdict
 
 
 @pytest.mark.parametrize("spec", [{"observe": True}, {"restart": Restart(policy="never")}])

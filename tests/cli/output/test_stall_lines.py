@@ -48,6 +48,7 @@ def test_the_console_and_the_status_give_the_same_deadline(capsys, kind, words, 
     console = " ".join(capsys.readouterr().err.split())
     [deadline] = re.findall(r"zrun ends the attempt at \d\d:\d\d:\d\d", console)
     assert re.search(words, console)
+    assert (f"`zrun restart {job.job.job}`" in console) == (kind == "idle")
     assert deadline in "\n".join(describe_status(status))
 
 
@@ -106,14 +107,15 @@ def test_a_rank_that_has_not_come_to_a_new_group_is_named_and_no_link_is_blamed(
 def test_an_idle_start_is_a_finding_until_it_goes_on():
     job = StallingJob(ranks=1)
     job.stall("idle", Phase.SETUP, lasts_s=55.0, goes_on=False)
-    finding = start_finding(job.detector.active_suspicion, {0: "train.py:7"})
+    finding = start_finding(job.detector.active_suspicion, {0: "train.py:7"}, "a-01")
+    assert "`zrun stacks a-01`" in finding.hint
     assert (finding.code, finding.over, finding.evidence) == ("start-stalled", False, {"ranks": [0]})
     assert finding.text == "before the first step, rank 0 has been idle for 45 s at train.py:7"
-    assert start_finding(job.train(10.0).detector.active_suspicion, {}).over
-    assert start_finding(stalled("idle").detector.active_suspicion, {1: "train.py:7"}).over
+    assert start_finding(job.train(10.0).detector.active_suspicion, {}, "a-01").over
+    assert start_finding(stalled("idle").detector.active_suspicion, {1: "train.py:7"}, "a-01").over
 
 
 def test_ranks_that_try_to_connect_are_no_idle_start():
     job = StallingJob()
     job.stall("unconnected", Phase.SETUP, lasts_s=55.0, goes_on=False)
-    assert start_finding(job.detector.active_suspicion, {0: "train.py:7"}).over
+    assert start_finding(job.detector.active_suspicion, {0: "train.py:7"}, "a-01").over

@@ -39,7 +39,7 @@ def test_a_long_error_is_whole(sentences, separator):
 def test_an_error_of_too_many_lines_keeps_its_start_and_its_end():
     lines = format_verdict(failed_with("size mismatch\n" * 100 + LAST_WORDS), "/run")
     assert lines[0] == "toy FAILED: rank 1 raised RuntimeError: size mismatch"
-    assert "see `zrun incidents`" in lines[5]
+    assert "see `zrun incidents toy`" in lines[5]
     assert lines[9].strip() == LAST_WORDS
 
 

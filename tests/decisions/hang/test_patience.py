@@ -132,7 +132,8 @@ def test_a_stall_in_the_scripts_own_code_gets_ten_minutes_unless_the_job_says_ot
 ):
     play = running(spec_of(watchdog=watchdog))
     play.given(stall(own_code=True, timeout_s=timeout, snapshot_step=60, collective=None))
-    assert all(words in play.job.reason for words in (f"waiting {says} ", "`zrun restart`", "watchdog.patience"))
+    command = f"`zrun restart {play.job.job}`"
+    assert all(words in play.job.reason for words in (f"waiting {says} ", command, "watchdog.patience"))
     assert_ended_after(play, patience)
 
 

@@ -81,7 +81,7 @@ def test_a_stall_is_named_within_a_minute_and_ends_on_time(kind, phase, loop, ra
         assert ("is busy" if kind == "busy" else "is blocked") in line
     else:
         assert outcome.ended_s <= bare_s(job) + 1
-        assert all("`zrun restart`" in line and "watchdog.patience" in line for line in outcome.lines)
+        assert all(f"`zrun restart {job.job.job}`" in line and "watchdog.patience" in line for line in outcome.lines)
         assert ("NCCL_P2P_DISABLE" in outcome.lines[0]) is (kind == "first-collective")
 
 

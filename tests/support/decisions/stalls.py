@@ -100,7 +100,7 @@ class StallingJob:
             meter.record(_totals(kind, age_s, works_s), disturbed=False)
             self._look(*self._stalled_ranks(kind, phase, age_s, works=meter.works))
             view = stall_view(self.job, self.detector.pause, {self.ranks - 1: LINE, 0: LINE}, self.play.now, 0.0)
-            if view is not None and (line := console.line_for(view, self.play.now)):
+            if view is not None and (line := console.line_for(view, self.play.now, self.job.job)):
                 outcome.lines.append(line)
                 outcome.named_s = min(outcome.named_s, age_s)
                 outcome.announced_s = NEVER if view["ends_in_s"] is None else age_s + view["ends_in_s"]

@@ -16,6 +16,7 @@ from typing import Any, Final, NoReturn
 
 from zrun.core import env
 from zrun.core.diagnosis.risks import EDITED_TRAINING
+from zrun.core.strings.commands import add_job_id
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
@@ -91,7 +92,7 @@ class Edits:
 
     def end_job(self, evidence: str) -> NoReturn:
         what = f"{format_list(self.unaccepted(), 3)} changed while the job ran, and {evidence}"
-        end_job(self._rank, EDITED_TRAINING, what, _HINT)
+        end_job(self._rank, EDITED_TRAINING, what, add_job_id(_HINT, env.get(env.JOB)))
 
     def _files_since(self, attempt: int) -> list[str]:
         return sorted({file for start in self._read_starts() if start["attempt"] > attempt for file in start["edited"]})

@@ -5,6 +5,8 @@ AttributeState stores the counts of hook_counts.py beside its records of the att
 
 from typing import Any, Final
 
+from zrun.core import env
+from zrun.core.strings.commands import add_job_id
 from zrun.restart.resume.model_changes import NOT_RESTORED
 from zrun.state.attributes import hook_counts
 from zrun.state.attributes.attributes import Attributes
@@ -47,4 +49,5 @@ class HookCheck:
         if self._saved_counts is not None and self._resumed_counts is not None:
             now = hook_counts.count_hooks(self._finder)
             for difference in hook_counts.differences(self._saved_counts, self._resumed_counts, now):
-                current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", _HOOKS_HINT)
+                hint = add_job_id(_HOOKS_HINT, env.get(env.JOB))
+                current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", hint)

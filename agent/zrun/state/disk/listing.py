@@ -7,10 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from zrun.core import env
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, StoreError, UnreadableError
 from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
+from zrun.core.strings.commands import add_job_id
 from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.directory import claimed_resume_steps, newest_complete, newest_resume_step, scan
 from zrun.state.disk import commit
@@ -69,7 +71,7 @@ def list_on_all_ranks(
     # The broadcast goes through JSON, so the _Survey and its candidates arrive as plain lists.
     listed, started_fresh, missing = survey_fields
     if missing:
-        raise CheckpointError(f"{missing} ({_MISSING_HINT})")
+        raise CheckpointError(f"{missing} ({add_job_id(_MISSING_HINT, env.get(env.JOB))})")
     candidates = [CheckpointFolder(*fields) for fields in listed]
     other_jobs = sorted({candidate.job for candidate in candidates if candidate.job is not None} - {job})
     if other_jobs and not ignore_other_jobs:

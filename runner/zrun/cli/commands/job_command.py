@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.client.lookup import find, find_training
 
@@ -32,7 +33,9 @@ def _make_command(function: Callable[..., int], *, follows_launch: bool) -> clic
     @functools.wraps(function)
     def with_target(job: str | None, coordinator: str | None, **options: Any) -> int:
         look_up = find_training if follows_launch and not options.get("as_json") else find
-        return function(look_up(job, coordinator), **options)
+        target = look_up(job, coordinator)
+        announce_choice(job, target, coordinator)
+        return function(target, **options)
 
     command = click.command()(job_argument(with_target))
     coordinator_option(command)

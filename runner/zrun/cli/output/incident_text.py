@@ -13,6 +13,7 @@ from typing import Final
 from zrun.cli.output.console import one_line
 from zrun.cli.output.long_errors import complete_error, wrap_error
 from zrun.cli.output.verdict_rows import LABEL_WIDTH, LINE_WIDTH, row, rows
+from zrun.core.diagnosis.dcp_errors import CHECKPOINT_EXCEPTION
 from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.user_code import format_call
@@ -71,7 +72,7 @@ def _describe_fault(incident: IncidentSummary, ranks_text: str) -> str:
 def _needs_diagnosis(incident: IncidentSummary) -> bool:
     """Whether the exit status does not explain the fault, as with a hang, node loss, early exit or OOM kill."""
     fault = incident["class"]
-    if incident["growth"] is not None:
+    if incident["growth"] is not None or incident["exception"] == CHECKPOINT_EXCEPTION:
         return True
     if fault in {"hang", "node", "preemption"} or incident["code"] in {*DEVICE_CODES, ErrorCode.NATIVE_ABORT}:
         return True

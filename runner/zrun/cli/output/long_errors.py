@@ -22,8 +22,10 @@ def complete_error(sentence: str, message: str | None) -> str | None:
     return None
 
 
-def wrap_error(prefix: str, text: str, *, indent: int, width: int, max_lines: int | None = None) -> list[str]:
-    """Wrap an error, keeping its own line breaks. If it has more than `max_lines`, leave out the middle ones."""
+def wrap_error(
+    prefix: str, text: str, *, indent: int, width: int, max_lines: int | None = None, job: str = ""
+) -> list[str]:
+    """Wrap an error, keeping its own line breaks. Beyond `max_lines`, refer to `job`'s incidents for the middle."""
     margin = " " * indent
     lines: list[str] = []
     for paragraph in text.splitlines():
@@ -39,4 +41,4 @@ def wrap_error(prefix: str, text: str, *, indent: int, width: int, max_lines: in
 
     first_count = max_lines // 2
     last_count = max_lines - first_count - 1
-    return [*lines[:first_count], f"{margin}… [see `zrun incidents`]", *lines[-last_count:]]
+    return [*lines[:first_count], f"{margin}… [see `zrun incidents {job}`]", *lines[-last_count:]]

@@ -30,5 +30,6 @@ def collect_notices(status: StatusView) -> Iterator[str]:
     findings = [finding for finding in status["findings"] if finding["code"] != "start-stalled"]
     yield from ("\n".join(finding_lines(finding)) for finding in findings if finding["current"])
     for name in status["secrets_missing"]:
-        yield f"warning: the coordinator restarted and no longer has the secret {name}; supply it with `zrun resume`"
+        remedy = f"supply it with `zrun resume {status['job']}`"
+        yield f"warning: the coordinator restarted and no longer has the secret {name}; {remedy}"
     yield from (f"left behind: {text}" for text in status["left_behind"])

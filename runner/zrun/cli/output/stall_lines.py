@@ -42,8 +42,8 @@ class StallLines:
         self._shown: StallStatus | None = None
         self._has_shown_work = False
 
-    def line_for(self, stall: StallStatus, now_s: float) -> str | None:
-        """Return the line to print now, if any. `now_s` is the status's time."""
+    def line_for(self, stall: StallStatus, now_s: float, job: str) -> str | None:
+        """Return the line to print now, if any. `now_s` is the status's time, and `job` the job's id."""
         # A stall is named only once it has lasted for IDLE_PAUSE_S, so a later one begins at least that much later.
         began_at = now_s - stall["stalled_s"]
         if abs(began_at - self._began_at) >= IDLE_PAUSE_S / 2:
@@ -57,7 +57,7 @@ class StallLines:
             return None
         self._shown = stall
         self._has_shown_work |= stall["activity"] in _WORK
-        return _format_line(stall)
+        return _format_line(stall, job)
 
     def _is_news(self, stall: StallStatus) -> bool:
         shown = self._shown
@@ -83,13 +83,13 @@ def _is_notable(stall: StallStatus) -> bool:
     return stall["stalled_s"] >= max(least_s, USUAL_FACTOR * stall["usual_s"])
 
 
-def _format_line(stall: StallStatus) -> str:
+def _format_line(stall: StallStatus, job: str) -> str:
     label = "suspected: " if stall["incident"] is not None else ""
-    remedies = "" if stall["activity"] in _WORK else " (`zrun restart` ends it now, watchdog.patience sets the wait)"
+    remedies = f" (`zrun restart {job}` ends it now, watchdog.patience sets the wait)"
     parts = [
         f"{time.strftime('%H:%M:%S')} {label}{stall['text']}",
         f"no progress for {format_duration(stall['stalled_s'])}",
-        _describe_deadline(stall) + remedies,
+        _describe_deadline(stall) + ("" if stall["activity"] in _WORK else remedies),
         stall["hint"],
     ]
     return "; ".join(filter(None, parts))

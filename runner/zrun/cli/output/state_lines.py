@@ -189,7 +189,7 @@ class StateLines:
         return is_new
 
     def _show_stall(self, status: StatusView, stall: StallStatus) -> None:
-        if line := self._stall_lines.line_for(stall, status["now_s"]):
+        if line := self._stall_lines.line_for(stall, status["now_s"], status["job"]):
             is_suspected = stall["incident"] is not None
             if is_suspected:
                 self._last_handled_stage = (status["state"], status["reason"])

@@ -57,7 +57,7 @@ def format_verdict(
         cause = wrapped(title, reason)
         decision = ""
     else:
-        cause = [*_format_error(title, fatal), *format_evidence(fatal, _find_origin(status, fatal))]
+        cause = [*_format_error(title, fatal, status["job"]), *format_evidence(fatal, _find_origin(status, fatal))]
         decision = without_cause(reason, fatal["headline"])
 
     rest = [
@@ -113,10 +113,10 @@ def _format_own_exit(
     return [f"{status['job']}: {fatal['headline']}", *ending]
 
 
-def _format_error(title: str, fatal: IncidentSummary) -> list[str]:
+def _format_error(title: str, fatal: IncidentSummary, job: str) -> list[str]:
     """Describe the fatal incident after the title, with more of the error's message if the description has cut it."""
     if error := complete_error(describe(fatal), fatal["message"]):
-        return wrap_error(title, error, indent=LABEL_WIDTH + 2, width=LINE_WIDTH, max_lines=_ERROR_LINES)
+        return wrap_error(title, error, indent=LABEL_WIDTH + 2, width=LINE_WIDTH, max_lines=_ERROR_LINES, job=job)
     return wrapped(title, describe(fatal))
 
 

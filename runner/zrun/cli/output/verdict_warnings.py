@@ -81,7 +81,8 @@ def _format_pauses(status: JobVerdict) -> list[str]:
     if stalls := [incident for incident in suspicions if incident["unresolved"]]:
         lines.append(row("stalled", headline(stalls[-1])))
     if pauses := sum(not incident["unresolved"] for incident in suspicions):
-        lines.append(row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `zrun incidents`"))
+        command = f"zrun incidents {status['job']}"
+        lines.append(row("pauses", f"{pauses} looked like a hang but did not count as a fault: see `{command}`"))
     return lines
 
 
@@ -122,7 +123,7 @@ def _format_risks(status: JobVerdict) -> list[str]:
         lines.append(row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]  # the row above has said that
     if risks:
-        lines.append(row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status`"))
+        lines.append(row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status {status['job']}`"))
     return lines
 
 

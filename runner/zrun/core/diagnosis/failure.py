@@ -11,6 +11,7 @@ from zrun.core.batches.bad_samples import BadSample, FailedRead
 from zrun.core.batches.batch_id import is_content_id
 from zrun.core.batches.step_data import BatchContents, EpochPlace
 from zrun.core.compat import StrEnum
+from zrun.core.diagnosis.dcp_errors import CHECKPOINT_EXCEPTION, summarize_checkpoint_exception
 from zrun.core.diagnosis.device_errors import (
     DEVICE_CODES,
     device_error_code,
@@ -239,6 +240,8 @@ class Failure:
             return f"{self.exception}: NCCL aborted the communicator after an error: {summarize(cause)}"
         if self.message and (self.code in DEVICE_CODES or str(self.exception).endswith("DistBackendError")):
             return f"{self.exception}: {summarize(self.message)}"
+        if self.message and self.exception == CHECKPOINT_EXCEPTION:
+            return f"CheckpointException: {summarize_checkpoint_exception(self.message)}"
 
         if self.exception:
             return f"{self.exception}: {self.message}" if self.message else self.exception

@@ -39,7 +39,7 @@ _RESTATEMENT: Final = re.compile(
     # The endings of `explain_root_cause`, as in "rank 1 raised ValueError; nothing else failed"
     r"|; (?:nothing else failed|all failed in the same way|no other failure could be a cause)$"
     # Reasons from `describe_secondary_failures`, as in "ranks 2-3: ended by zrun during cleanup"
-    r"|^ranks? [-\d, ]+(?:: only a consequence, |: ended by zrun during cleanup)"
+    r"|^ranks? [-\d, ]+(?:: only a consequence, |: ended by zrun during cleanup|: ended with code 0 while )"
     # Reasons that say which ranks waited in a collective, and which did not come
     r"|^ranks? [-\d, ]+ (?:timed out waiting|was alive and in no collective)"
 )

@@ -122,7 +122,7 @@ def incident_summary(
             "peak_rss_bytes": failure.peak_rss_bytes if failure else None,
             "growth": growth.to_dict() if growth is not None else None,
             "because": because,
-            "followed": list(verdict.followed) if verdict is not None else [],
+            "followed": _failed_as_a_result(incident),
             "detected_s": rounded(incident.detected_s),
             "recovered_s": rounded(incident.recovered_s),
             "steps_lost": incident.steps_lost,
@@ -142,6 +142,12 @@ def incident_summary(
         }
     )
     return view
+
+
+def _failed_as_a_result(incident: Incident) -> list[int]:
+    """Return the ranks that the root cause has ended. One that has exited with code 0 may just have finished."""
+    finished = {failure.rank for failure in incident.failures if failure.kind is FailureKind.EARLY}
+    return [rank for rank in incident.verdict.followed if rank not in finished] if incident.verdict else []
 
 
 def _frames(failure: Failure) -> list[str]:

@@ -61,7 +61,7 @@ def stall_view(
     }
 
 
-def start_finding(suspicion: Suspected | None, lines: Mapping[int, str]) -> Finding:
+def start_finding(suspicion: Suspected | None, lines: Mapping[int, str], job: str) -> Finding:
     """Return the finding that suspects are idle before their first step, or its withdrawal."""
     stall = suspicion.stall if suspicion is not None else None
     is_idle_start = (
@@ -71,7 +71,7 @@ def start_finding(suspicion: Suspected | None, lines: Mapping[int, str]) -> Find
         return Finding("slow", _START_STALLED, "", over=True)
     who = format_ranks_with(suspicion.ranks, "has", "have")
     text = f"before the first step, {who} been idle for {suspicion.blind_s:.0f} s at {lines[suspicion.ranks[0]]}"
-    hint = "`zrun stacks` shows the whole stack; look for a lock, a server or a prompt."
+    hint = f"`zrun stacks {job}` shows the whole stack; look for a lock, a server or a prompt."
     return Finding("slow", _START_STALLED, text, hint=hint, evidence={"ranks": list(suspicion.ranks)})
 
 

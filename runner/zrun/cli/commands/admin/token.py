@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import FILE, FOLDER, coordinator_option, job_argument, json_option, parse_duration
 from zrun.cli.output import console
 from zrun.client.lookup import Target, find, read_address, read_token, token_from_env
@@ -83,6 +84,7 @@ def token(
         job_id = job or ""
     else:
         target = find(job)
+        announce_choice(job, target)
         owner_fields = {"job": target.job}
         access_token = _read_admin_token(target)
         job_id = target.job

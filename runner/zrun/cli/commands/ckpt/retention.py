@@ -56,7 +56,8 @@ def unpin(step: int, where: str | None, as_json: bool) -> int:
     directory = resolve_directory(where, changes=True)
     if not pins.unpin(directory, step):
         raise UsageError(
-            f"step {step} is not pinned in {directory}", "`zrun ckpt ls` shows which checkpoints are pinned"
+            f"step {step} is not pinned in {directory}",
+            f"`zrun ckpt ls {directory}` shows which checkpoints are pinned",
         )
     report = {"step": step, "directory": str(directory), "pinned": False}
     if as_json:

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import complete_job
 from zrun.client.lookup import find
 from zrun.client.stored import read_spec
@@ -45,6 +46,7 @@ def resolve_directory(where: str | None, *, changes: bool = False) -> StoragePat
             return _run_checkpoint_dir(path)
         return path.parent if (path / manifest.MANIFEST).is_file() else path
     target = find(where)
+    announce_choice(where, target)
     if changes:
         target.check_chosen()
     return _run_checkpoint_dir(target.local_folder().root)
@@ -87,7 +89,9 @@ def select_checkpoint(directory: StoragePath, where: str | None, step: int | Non
     if step is None:
         complete = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
         if not complete:
-            raise NotFoundError(f"no complete checkpoint in {directory}", "see `zrun ckpt ls` for the reasons")
+            raise NotFoundError(
+                f"no complete checkpoint in {directory}", f"see `zrun ckpt ls {directory}` for the reasons"
+            )
         return complete[0]  # `scan` lists the newest first
     return find_step(directory, checkpoints, step)
 
@@ -96,7 +100,9 @@ def find_step(directory: StoragePath, checkpoints: list[CheckpointInfo], step: i
     """Return the checkpoint of `step`, or raise NotFoundError."""
     match = next((checkpoint for checkpoint in checkpoints if checkpoint.step == step), None)
     if match is None:
-        raise NotFoundError(f"no checkpoint of step {step} in {directory}", "list checkpoints with `zrun ckpt ls`")
+        raise NotFoundError(
+            f"no checkpoint of step {step} in {directory}", f"list checkpoints with `zrun ckpt ls {directory}`"
+        )
     return match
 
 

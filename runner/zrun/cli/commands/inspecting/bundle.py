@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.housekeeping.bundle import collect
 from zrun.cli.options import complete_job, json_option
 from zrun.cli.output import console
@@ -22,6 +23,7 @@ from zrun.core.errors import Exit, UsageError
 def bundle(job: str | None, output: Path | None, lines: int, as_json: bool) -> int:
     """Pack a job's verdict, incidents, log tails and versions for a bug report, without tokens or secrets."""
     target = find(job)
+    announce_choice(job, target)
     files = collect(target, target.local_folder(), lines)
     path = output or Path(f"{target.job}-bundle.tar.gz")
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 
+from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.tunnel import tunnel_advice
@@ -61,7 +62,9 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
 def _select(job: str | None, coordinator: str | None) -> Target:
     """Find the run that JOB means, which may be the path of a run directory."""
     if job is None or ("/" not in job and job != "."):
-        return find_run(job, coordinator)
+        target = find_run(job, coordinator)
+        announce_choice(job, target, coordinator)
+        return target
     folder = RunFolder(Path(job).resolve())
     if not (name := read_spec(folder)["name"]):
         raise NotFoundError(f"{job} is not a run directory", "give a directory such as runs/JOB, which has a spec.json")

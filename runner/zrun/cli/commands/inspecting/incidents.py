@@ -2,6 +2,7 @@
 
 import click
 
+from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.incident_text import format_cause, headline
@@ -24,6 +25,7 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
         job = None
     # If JOB is a whole command, the text shows the launch that is running below it. JSON is always of JOB itself.
     target = find(job, coordinator) if as_json else find_training(job, coordinator)
+    announce_choice(job, target, coordinator)
     if "incidents" not in (status := target.status_json()):  # this node has only its own part of the run directory
         raise NotFoundError(f"the incidents of {target.job} are not on this node", "run this on the first node")
 

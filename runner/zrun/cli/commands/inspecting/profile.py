@@ -45,13 +45,12 @@ def profile(target: Target, rank: int, steps: int, as_json: bool) -> int:
 
     if recording.state != "done":
         verb = "refused to record" if recording.state == "refused" else "could not record"
-        raise ZrunError(
-            f"rank {rank} {verb} a profile: {console.escape_control_characters(recording.why)}", "see `zrun status`"
-        )
+        why = console.escape_control_characters(recording.why)
+        raise ZrunError(f"rank {rank} {verb} a profile: {why}", f"see `zrun status {target.job}`")
     if as_json:
         console.put_json(msgspec.to_builtins(recording))
     else:
-        for line in describe_profile(recording):
+        for line in describe_profile(recording, target.job):
             console.put(console.escape_control_characters(line))
     return 0
 
@@ -67,7 +66,7 @@ def _wait(client: Client, target: Target, profile: Profile) -> Profile:
             profile = msgspec.convert(client.read(target.job, "profile", name=profile.name), Profile)
         except UnreachableError as error:
             problem = f"the coordinator of {target.job} stopped answering before the profile was complete"
-            raise UnreachableError(problem, "the job may have ended; see `zrun status`") from error
+            raise UnreachableError(problem, f"the job may have ended; see `zrun status {target.job}`") from error
 
         if profile.state != previous_state:
             state_began_at = time.monotonic()
@@ -81,7 +80,7 @@ def _wait(client: Client, target: Target, profile: Profile) -> Profile:
     return profile
 
 
-def describe_profile(profile: Profile) -> Iterator[str]:
+def describe_profile(profile: Profile, job: str) -> Iterator[str]:
     steps = f"{profile.steps} step{'' if profile.steps == 1 else 's'}"
     yield f"rank {profile.rank} on {profile.node}: {steps} in {profile.seconds:.3g} s"
     if profile.why:
@@ -92,7 +91,7 @@ def describe_profile(profile: Profile) -> Iterator[str]:
     yield f"trace: {profile.trace}"
     yield "open it in https://ui.perfetto.dev"
     if profile.kernels:
-        yield "the job may stay slower until `zrun restart`, because torch can leave CUDA's profiler attached"
+        yield f"the job may stay slower until `zrun restart {job}`, because torch can leave CUDA's profiler attached"
 
 
 def _table(title: str, operators: Sequence[Operator], total_s: float) -> Iterator[str]:

@@ -47,7 +47,8 @@ def stacks(target: Target, rank: str | None, as_json: bool) -> int:
         raise ZrunError(f"there is no stack trace of rank {rank}", "omit --rank to see the ranks that have answered")
     elif not groups:
         raise ZrunError(
-            f"no rank of {target.job} returned a stack trace within {_TIMEOUT_S:.0f} s", "see `zrun status`"
+            f"no rank of {target.job} returned a stack trace within {_TIMEOUT_S:.0f} s",
+            f"see `zrun status {target.job}`",
         )
     else:
         for group in groups:

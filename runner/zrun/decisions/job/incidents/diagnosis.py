@@ -13,6 +13,7 @@ from typing import Final
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
+from zrun.core.strings.commands import add_job_id
 from zrun.core.strings.formatting import format_duration
 from zrun.decisions.hang.earlier_stalls import is_same_step
 from zrun.decisions.job.context import EventContext
@@ -55,6 +56,7 @@ def confirm_incident(context: EventContext, failures: Sequence[Failure], lost_no
     verdict = find_root_cause(failures, hang_report, lost_nodes, ran_before=_ran_before(context.job))
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
     verdict = attribute_to_paths(verdict, failures, hang_report, None)  # the ranks may have run different code
+    verdict = replace(verdict, headline=add_job_id(verdict.headline, context.job.job))
     has_cause = verdict.failure is not None or verdict.fault is FaultClass.OOM
     headline = summary if summary and not has_cause else _headline(context.job, verdict)
 
@@ -88,6 +90,7 @@ def update_verdict(context: EventContext) -> None:
     verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
     verdict = attribute_to_paths(verdict, failures, incident.suspected, incident.roll)
     verdict = _recognize_same_hang(context.job, incident, verdict)
+    verdict = replace(verdict, headline=add_job_id(verdict.headline, context.job.job))
 
     if verdict != incident.verdict:
         incident.verdict = verdict

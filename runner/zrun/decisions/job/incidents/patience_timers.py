@@ -34,5 +34,6 @@ def announce_wait(context: EventContext, incident: Incident, deadline: float, re
     context.set_reason(
         f"suspected: {incident.headline}; {reason}, waiting "
         + (f"{wait:.3g} s" if wait < 120 else f"{wait / 60:.0f} min")
-        + f" in all before ending the attempt (`zrun restart` ends it sooner, watchdog.{setting} sets the wait)"
+        + f" in all before ending the attempt (`zrun restart {context.job.job}` ends it sooner, watchdog.{setting} "
+        "sets the wait)"
     )
