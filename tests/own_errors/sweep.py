@@ -111,6 +111,7 @@ Its loop, its data or its saves call them without a guard. Guard a new part inst
 """
 SESSION_CHECKS = {
     "zrun.state.session.split_check:check_split": "set-up",
+    "zrun.state.session.finite_weights:find_nan_buffers": "set-up",
     "zrun.state.session.resumed_epoch:check_enumerate": "set-up",
     "zrun.state.session.run_state:RunState.report_early_reads": "set-up",
     "zrun.watch.objects.digests:sampled_digest": "set-up",

@@ -89,6 +89,12 @@ def test_a_script_that_reports_no_loss_and_discards_every_one_is_warned(recorder
     assert events(recorder, "step", "lasts_after", kind="bad-loss") == [(40, 39)]
 
 
+def test_a_stall_is_announced_although_an_earlier_report_has_had_the_first_warning(recorder):
+    recorder.watch(0, {"train_loss": math.nan})
+    train_epochs(recorder, discarded=range(40, 91), reported_steps=(60,), reports_nan=True)
+    assert events(recorder, "step", "lasts_after", kind="bad-loss") == [(0, None), (60, 39)]
+
+
 def test_an_epochs_mean_with_a_discarded_loss_does_not_hide_a_later_divergence(recorder):
     bad_steps = train_epochs(recorder, diverges_at=50, reports_nan=True)
     assert bad_steps == [*range(30, 30 + LASTING_STEPS), *range(50, 91)]

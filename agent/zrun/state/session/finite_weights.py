@@ -1,6 +1,7 @@
 """Tells whether a loss that is not finite has reached a Session's weights, or the script has discarded it."""
 
 import weakref
+from collections.abc import Set as AbstractSet
 
 import torch
 
@@ -8,8 +9,24 @@ from zrun.restart.verify import digests, live_objects
 from zrun.state.components.train_state import TrainState
 
 
-def has_finite_weights(reference: weakref.ref[TrainState]) -> bool:
+def find_nan_buffers(train_state: TrainState) -> set[str]:
+    """Return the names of the saved buffers that hold a NaN. Infinities are usual there, as in masks and observers."""
+    names = set()
+    for component, model in train_state.module_indexes().items():
+        for name in model.buffers:
+            # The module may have assigned another tensor since it was indexed.
+            prefix, _, attribute = name.rpartition(".")
+            part = digests.readable_part(getattr(model.modules[prefix], attribute, None))
+            if part is not None and part.max().isnan():
+                names.add(f"{component}/{name}")
+    return names
+
+
+def has_finite_weights(reference: weakref.ref[TrainState], placeholders: AbstractSet[str] = frozenset()) -> bool:
     """Whether this rank's part of the trained weights is finite. False if none of it can be read.
+
+    Buffers count too, because a skipped update does not undo what the forward pass has done to BatchNorm's statistics.
+    Only the `placeholders`, which the script has built with NaN, may hold one.
 
     This waits for the device. The `reference` is weak, because the recording of losses outlives the script's model.
     """
@@ -29,4 +46,4 @@ def has_finite_weights(reference: weakref.ref[TrainState]) -> bool:
             if not torch.stack(part.aminmax()).isfinite().all():
                 return False
             has_read_any = True
-    return has_read_any
+    return has_read_any and find_nan_buffers(train_state) <= placeholders

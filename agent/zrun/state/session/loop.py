@@ -40,13 +40,13 @@ from zrun.state.saves.state_saver import StateSaver
 from zrun.state.session import optimizer_settings
 from zrun.state.session.components import Components
 from zrun.state.session.feeder import Feeder
-from zrun.state.session.finite_weights import has_finite_weights
+from zrun.state.session.finite_weights import find_nan_buffers, has_finite_weights
 from zrun.state.session.run_seed import RunSeed
 from zrun.state.session.run_state import RunState
 from zrun.state.session.updates import Updates
 from zrun.watch.errors import report
 from zrun.watch.objects.indices import describe_indices
-from zrun.watch.pytorch.backward_loss import record_for_session, stop_recording_for_session
+from zrun.watch.pytorch.backward_loss import is_training_finite, record_for_session, stop_recording_for_session
 from zrun.watch.pytorch.loss_sums import SessionLosses
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
@@ -109,6 +109,9 @@ class Loop:
         """Holds the metrics of `run.report()` until the device has computed them."""
         self._metrics = recorder_of(context)
         self._loss_guard = Guard("recording the loss", context.warn)
+        self._is_training_finite = Guard("the check of a reported NaN", self.context.warn).wrap(is_training_finite)
+        self._nan_placeholders: set[str] = set()
+        """The buffers that the script has built with NaN."""
         self._backward_losses: SessionLosses | None = None
         """Set from the loop's start until it reports a training loss. Meanwhile, zrun records one itself."""
         self._data = context.part(StepData)
@@ -210,6 +213,10 @@ class Loop:
         if settings.on_bad_loss != "off":
             self._losses = LossMonitor(context, self.rank, self._world_size)
 
+        # This comes before the restore, because a NaN in a checkpoint may be damage.
+        with Guard("the check of the model's buffers", context.warn):
+            self._nan_placeholders = find_nan_buffers(self.train_state)
+
         # The optimizers' settings as the script has built them, before the restore overwrites them.
         settings_guard = Guard("the check of the optimizer's settings", context.warn)
         built_settings = settings_guard.call(of_groups, self.train_state.param_groups())
@@ -260,7 +267,8 @@ class Loop:
         self.training.begin(StepSource.SESSION, self.step)
         self.training.add_saver(self.saver)
         with self._loss_guard:
-            self._backward_losses = SessionLosses(partial(has_finite_weights, weakref.ref(self.train_state)))
+            check_weights = partial(has_finite_weights, weakref.ref(self.train_state), self._nan_placeholders)
+            self._backward_losses = SessionLosses(check_weights)
             record_for_session(self._backward_losses, sees_updates=self._sees_updates())
         if context.heartbeat is not None:
             context.device_steps = Guard("device step tracking", context.warn).call(
@@ -445,7 +453,8 @@ class Loop:
             self.context.drill_tracer.record_metrics(values)
         self._metrics.record(step, values)
         # If the loss monitor is on, it reports a bad loss itself, as an incident.
-        self._metrics.watch(step, values, announce=not (self._losses.active and LOSS in values))
+        announce = not (self._losses.active and LOSS in values)
+        self._metrics.watch(step, values, announce=announce, is_training_finite=self._is_training_finite)
 
     def _flush_computed_reports(self) -> None:
         """Publish only the metrics that are ready. After an error, the device may never finish, or may raise."""

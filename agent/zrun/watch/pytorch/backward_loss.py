@@ -66,6 +66,8 @@ class BackwardLoss:
         """A Session's loop is running."""
         self._sums_over_steps = False
         """The Session's updates can be seen, so the sum stays open over the steps that only accumulate gradients."""
+        self._backward_step = 0
+        """The Session's newest step that has had a loss."""
 
         self._in_backward = False
         # Updates are numbered by the count of finished `optimizer.step()` calls. After six such calls, the next
@@ -78,6 +80,7 @@ class BackwardLoss:
     def follow_session(self, session: SessionLosses, *, sees_updates: bool) -> None:
         self._follows_session = True
         self._sums_over_steps = sees_updates
+        self._backward_step = 0
         self._sums.session = session  # kept after the loop, since the device may deliver its last losses later
 
     def leave_session(self) -> None:
@@ -86,6 +89,13 @@ class BackwardLoss:
         self._sums_over_steps = False
         if self._summed_update is not None:
             self._guarded(self._end_update, 0)
+
+    def is_training_finite(self, step: int) -> bool:
+        # A script that skips `backward()` for every NaN has stalled, although its last recorded loss is finite.
+        if self._guard.disabled or self._backward_step < step or is_capturing():
+            return False
+        self._reports.flush(wait=True)
+        return self._sums.is_training_finite(step)
 
     # The hooks
 
@@ -207,6 +217,7 @@ class BackwardLoss:
                 # The step is given as 0, because only the sentinel carries it.
                 self._reports.submit(0, scalars)
                 self._summed_update = update
+                self._backward_step = self._training.step + 1  # a Session's step is counted only at its end
 
     def _end_uncounted_update(self) -> None:
         """End the open sum if its update is over, but has not led to `end_step`.
@@ -254,6 +265,11 @@ def record_for_session(session: SessionLosses, *, sees_updates: bool) -> None:
     """Record a Session's loss from now on. Unless zrun `sees_updates`, each step counts as one update."""
     for loss in _installed:
         loss.follow_session(session, sees_updates=sees_updates)
+
+
+def is_training_finite(step: int) -> bool:
+    """Whether a Session's `step` has had a finite loss of `backward()`, and the weights are finite. This waits."""
+    return any(loss.is_training_finite(step) for loss in _installed)
 
 
 def stop_recording_for_session() -> None:

@@ -47,6 +47,8 @@ class LossSums:
         self._sum_is_scaled = False
         self._recorded_step = 0
         self._updates_in_step = 0
+        self._bad_step = 0
+        """A Session's newest step with an update whose loss was not finite."""
 
     def deliver(self, step: int, values: dict[str, float]) -> None:
         """Add a scalar to the sum. At a sentinel, which has no values, record the sum for `step`."""
@@ -62,6 +64,11 @@ class LossSums:
             self._record(step, SCALED_LOSS if self._sum_is_scaled else BACKWARD_LOSS, self._sum)
         self._sum = 0.0
         self._sum_is_scaled = False
+
+    def is_training_finite(self, step: int) -> bool:
+        """Whether a Session's losses from `step` on, including the open sum, and its weights are finite."""
+        has_finite_losses = self._bad_step < step and math.isfinite(self._sum)
+        return has_finite_losses and self.session is not None and self.session.has_finite_weights()
 
     def _record(self, step: int, name: str, value: float) -> None:
         if step == self._recorded_step:
@@ -82,5 +89,8 @@ class LossSums:
             self._recorder.record_later(step, values)
             if self._rank.drill_tracer is not None:
                 self._rank.drill_tracer.record_losses(step, values)
-        is_discarded = not math.isfinite(value) and session.has_finite_weights()
+        is_discarded = False
+        if not math.isfinite(value):
+            self._bad_step = step
+            is_discarded = session.has_finite_weights()
         self._recorder.watch_update(step, name, value, is_discarded=is_discarded)

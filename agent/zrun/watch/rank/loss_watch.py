@@ -9,15 +9,16 @@ the agent:
 
 A Session's backward passes are watched beside its reports, which may come only once per epoch. The loss of such a pass
 is *discarded* if it is not finite, but the weights still are, as after a step that a loss scaler has skipped.
+One discarded loss makes an epoch's mean NaN. So a report begins no streak if the training was finite in its step.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from zrun.core.ipc.events import RankEventKind
-from zrun.formats.metrics.losses import loss_priority
+from zrun.formats.metrics.losses import is_training_loss, loss_priority
 from zrun.watch.rank.context import RankContext
 
 LASTING_STEPS: Final = 10
@@ -32,6 +33,10 @@ class _Streak:
     name: str = ""
     value: float = 0.0
     length: int = 0
+
+
+def _has_bad_evaluation(losses: Mapping[str, float]) -> bool:
+    return any(not is_training_loss(name) and not math.isfinite(value) for name, value in losses.items())
 
 
 class LossWatch:
@@ -54,9 +59,21 @@ class LossWatch:
         self._has_announced_any = False
         self._owes_recovery = False
         """A streak was announced, and its end has not been yet."""
+        self._has_warned_of_report = False
 
-    def watch(self, step: int, values: Mapping[str, Any], *, announce: bool = True) -> None:
-        """Check the losses among `values`. Without `announce`, the agent is not told of a loss that is not finite."""
+    def watch(
+        self,
+        step: int,
+        values: Mapping[str, Any],
+        *,
+        announce: bool = True,
+        is_training_finite: Callable[[int], bool | None] | None = None,
+    ) -> None:
+        """Check the losses among `values`. Without `announce`, the agent is not told of a loss that is not finite.
+
+        A Session passes `is_training_finite`, which tells whether a step's backward passes and the weights are finite.
+        It waits for the device, so it is called only after a loss that is not finite.
+        """
         losses = {name: value for name, value in values.items() if isinstance(value, float) and loss_priority(name)}
         # `zrun drill` traces the losses, to compare them with those of an undisturbed run.
         if self._rank.drill_tracer is not None:
@@ -68,8 +85,13 @@ class LossWatch:
             if loss_priority(name) < self._priority:
                 continue
             if not math.isfinite(value):
-                self._count_bad(step, name, value, announce=announce)
-            elif self._non_finite.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
+                # The backward passes say nothing of an evaluation, which may use other weights or statistics.
+                must_count = not announce or _has_bad_evaluation(losses)
+                if must_count or is_training_finite is None or not is_training_finite(step):
+                    self._count_bad(step, name, value, announce=announce)
+                    continue
+                self._warn_of_report(step, name, value)
+            if self._non_finite.get(name) != step:  # a finite micro-batch does not clear a bad one of the same step
                 self._non_finite.pop(name, None)
 
         # `values` has a watched loss, and all watched losses are finite now.
@@ -82,18 +104,27 @@ class LossWatch:
         if (priority := loss_priority(name)) > self._priority:
             self._raise_priority(priority)
 
-        # Without a reported loss, only a lasting streak of discarded ones can show that the training has stalled.
-        if not math.isfinite(value) and (not is_discarded or priority == self._priority):
-            self._count_bad(step, name, value, announce=True, only_lasting=is_discarded)
+        if not math.isfinite(value):
+            # A discarded loss continues a streak. It begins one only if no report could show a stalled training.
+            if not is_discarded or self._non_finite or priority == self._priority:
+                self._count_bad(step, name, value, announce=True, only_lasting=is_discarded)
             return
 
         self._non_finite.pop(name, None)
-        # An epoch's mean is NaN if one discarded loss was. It must not stand for all steps until the next report.
+        # A report must not stand for all steps until the next one, which may be an epoch away.
         for other_name, bad_step in list(self._non_finite.items()):
             if other_name not in self._update_names and step - bad_step >= LASTING_STEPS:
                 del self._non_finite[other_name]
         if not self._non_finite:
             self._count_finite(step)
+
+    def _warn_of_report(self, step: int, name: str, value: float) -> None:
+        if not self._has_warned_of_report:
+            self._has_warned_of_report = True
+            self._rank.warn(
+                f"{name} was reported as {value} at step {step}, but the loss of that step's backward() and the "
+                "weights are finite; if it is a mean, it may include a skipped step",
+            )
 
     def _raise_priority(self, priority: int) -> None:
         """A likelier name has appeared, such as `loss` after `eval_loss`, so forget the reported ones before it."""

@@ -24,9 +24,10 @@ with Session(model=model, optimizer=optimizer, data=Loader(list(torch.rand(64, 4
         if is_broken and run.step == BUG_AT:
             raise ValueError("a bug")
         loss = (model(batch) - 1).square().mean()
+        # After a finite backward pass, a reported NaN would only get a warning.
+        run.report(loss=float("nan") if run.step == BAD_LOSS_AT else loss.detach())
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         print(f"step {run.step}")
-        run.report(loss=float("nan") if run.step == BAD_LOSS_AT else loss.detach())
 Path("weights.json").write_text(json.dumps(model.weight.flatten().tolist()))
