@@ -218,6 +218,8 @@ class JobOrder(msgspec.Struct, frozen=True):
     """With `ending`: what all nodes report of the script's cleanup, if anything, and unless the stop is immediate."""
     undo: bool = False
     """With `ending` or `release`: once the ranks have gone, put back the files that they have replaced or deleted."""
+    undo_unless_resumed: bool = False
+    """With `ending`: the same for a restart after a late error, unless the script has loaded a save."""
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""

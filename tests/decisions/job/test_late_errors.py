@@ -92,6 +92,45 @@ def test_only_a_restart_that_is_ended_for_damage_is_undone(code, is_undone):
     assert (order.release, order.undo) == (True, is_undone)
 
 
+@pytest.mark.parametrize(
+    ("command", "resumed", "is_undone"), [("stop", None, True), ("stop", 60, False), ("restart", None, False)]
+)
+def test_a_stop_undoes_a_restart_that_is_undecided(command, resumed, is_undone):
+    play = restart_after(BUG).given(heard("a", "running", 2))
+    if resumed:
+        goes_on(play, 2, resumed=resumed)
+    assert play.given(asks(command)).job.nodes["a"].order.undo_unless_resumed == is_undone
+
+
+def test_the_verdict_of_a_stop_names_the_files_that_are_back():
+    play = restart_after(BUG).given(heard("a", "running", 2), asks("stop"))
+    play.given(RiskReported(2, ResumeRisk("files-put-back", "results.json is back")), heard("a", "idle", 2))
+    assert play.job.stage is Stage.STOPPED
+    assert play.job.reason.endswith("; results.json is back")
+
+
+@pytest.mark.parametrize(("failure", "codes"), [(raised(0, "ImportError"), ["files-not-put-back"]), (killed(0), [])])
+def test_the_files_of_a_failed_restart_are_named_only_if_the_job_ends_there(failure, codes):
+    rules = [Rule(do="fail", regex="ImportError")]
+    play = restart_after(BUG, policy="on-failure", rules=rules).given(heard("a", "running", 2))
+    play.given(RiskReported(2, ResumeRisk("files-changed-so-far", "results.json was replaced")))
+    fails(play, 2, failure, step=0).given(After(30.0))
+    assert (play.job.stage is Stage.FAILED) == bool(codes)
+    assert [risk.code for risk in play.job.resume_risks] == codes
+
+
+@pytest.mark.parametrize("is_known_at_once", [False, True])
+def test_a_resume_from_a_download_is_not_said_to_begin_at_step_one(is_known_at_once):
+    loaded = ProtectionReported(2, Protection(has_loaded=True))
+    play = restart_after(BUG)
+    if is_known_at_once:
+        play.given(loaded)
+    goes_on(play, 2, resumed=None)
+    if not is_known_at_once:
+        play.given(loaded)
+    assert play.job.reason.startswith("attempt 2 resumed at an unknown step")
+
+
 @pytest.mark.parametrize("command", ["restart", "relaunched"])
 def test_a_requested_attempt_may_start_over(command):
     play = goes_on(restart_after(BUG), 2).given(asks(command))

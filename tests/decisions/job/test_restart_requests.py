@@ -8,6 +8,7 @@ from tests.decisions.playbook import (
     ended,
     fails,
     heard,
+    killed,
     raised,
     spec_of,
     submitted,
@@ -16,6 +17,7 @@ from tests.decisions.playbook import (
 )
 
 from zrun.decisions.events import ProtectionReported, RiskReported
+from zrun.decisions.job.recovery.appends import reason_not_to_repeat
 from zrun.decisions.policy import Policy
 from zrun.spec.job import spec_from_dict, spec_to_dict
 from zrun.spec.load import load_job
@@ -119,3 +121,11 @@ def test_an_older_journal_replays_as_before(launch, yields):
 def test_restart_args_allow_appending_again_only_with_a_save_to_pass(launch, has_save):
     protection = Protection(loop="no-optimizer", has_save_to_pass=has_save)
     assert yields_on_appends(launch("{args: --resume}").given(ProtectionReported(1, protection))) == has_save
+
+
+def test_a_save_to_pass_counts_only_until_a_later_attempt_has_spoilt_it(launch):
+    play = launch("{args: --resume}").given(ProtectionReported(1, Protection(has_save_to_pass=True)))
+    fails(play, 1, killed(0, step=None, phase="setup")).given(After(5.0), heard("a", "running", 2))
+    play.job.latest_attempt.appended["a"] = ("loss.csv",)
+    assert not reason_not_to_repeat(play.job, None)
+    assert "loss.csv" in reason_not_to_repeat(play.given(ProtectionReported(2, Protection())).job, None)

@@ -49,6 +49,12 @@ def passed(attempt):
     return [word.removeprefix(f"{Path.cwd()}/") for word in extra_arguments(attempt.rank)]
 
 
+def has_save_to_pass(attempt):
+    reports = [fields for kind, fields in attempt.events if kind is RankEventKind.PROTECTION]
+    assert all(report["loop"] == "no-optimizer" for report in reports)
+    return bool(reports) and reports[-1].get("has_save_to_pass", False)
+
+
 def preserved():
     return {path.name: path.read_bytes() for path in Path("run/preserved").rglob("*") if path.is_file()}
 
@@ -76,8 +82,7 @@ def test_restart_args_pass_the_newest_complete_save_and_no_option_is_filled_in(b
     first = begin(1, "{checkpoint}")
     for name in ("net-1.pth", "net-2.pth", "best.pth", "net-3.pth"):
         save(first.train(5).model.state_dict(), name)
-    assert first.of(RankEventKind.PROTECTION, "loop") == ["no-optimizer"]
-    assert first.of(RankEventKind.PROTECTION, "has_save_to_pass") == [True]
+    assert has_save_to_pass(first.train())
     with Path("net-3.pth").open("r+b") as file:
         file.truncate(100)
 
@@ -97,15 +102,50 @@ def test_a_save_of_several_files_is_passed_as_its_folder_unless_one_is_missing(b
 
 
 def test_the_save_of_a_resumed_attempt_is_the_newest(begin):
-    begin(1).train(9).save("net-a.pth")
-    begin(2).load("net-a.pth").train(2).save("net-b.pth")
-    assert passed(begin(3, "{checkpoint}")) == ["net-b.pth"]
+    begin(1).train(9).save("net-9.pth")
+    begin(2).load("net-9.pth").train(2).save("net-2.pth")
+    assert passed(begin(3, "{checkpoint}")) == ["net-2.pth"]
 
 
 @pytest.mark.parametrize(("argument", "words"), [("--resume", ["--resume"]), ("{step}", [])])
 def test_a_flag_is_passed_but_no_step_that_zrun_does_not_know(begin, argument, words):
-    begin(1).train(3).save("net.pth")
-    assert passed(begin(2, argument)) == words
+    assert has_save_to_pass(begin(1, argument).train(3).save("net.pth")) == bool(words)
+    second = begin(2, argument)
+    assert passed(second) == words
+    assert has_save_to_pass(second.train(20)) == bool(words)
+
+
+@pytest.mark.parametrize("argument", ["{checkpoint}", "--resume"])
+@pytest.mark.parametrize("earlier_saves", [0, 1])
+def test_a_save_that_is_cut_off_is_none_to_pass(begin, argument, earlier_saves):
+    first = begin(1, argument)
+    for _ in range(earlier_saves):
+        first.train(3).save("last.pt")
+    with pytest.raises(TypeError, match="pickle"):
+        torch.save({"model": first.train(3).model.state_dict(), "batches": (batch for batch in ())}, "last.pt")
+    assert not has_save_to_pass(first.train())
+    assert passed(begin(2, argument)) == []
+
+
+@pytest.mark.parametrize("passes_between", [0, 2])
+@pytest.mark.parametrize("name", ["last.pt", "best.pt", "epoch-1/net.pt"])
+def test_no_file_is_passed_if_another_may_be_the_checkpoint(begin, name, passes_between):
+    first = begin(1, "{checkpoint}").train(3)
+    Path(name).parent.mkdir(exist_ok=True)
+    assert has_save_to_pass(first.save(name))
+    first.train(passes_between)
+    torch.save({"predictions": torch.zeros(5000)}, "outputs.pt")
+    assert not has_save_to_pass(first)
+
+    second = begin(2, "{checkpoint}")
+    assert passed(second) == []
+    assert "cannot tell whether the checkpoint is" in second.of(RankEventKind.WARNING, "message")[0]
+
+
+def test_a_folder_is_passed_if_all_the_files_are_in_it(begin):
+    Path("out").mkdir()
+    begin(1).train(3).save("out/net.pth").save("out/speeds.pth")
+    assert passed(begin(2, "{dir}")) == ["out"]
 
 
 @pytest.mark.parametrize(("argument", "reports"), [("--resume", [True]), ("{checkpoint}", [])])

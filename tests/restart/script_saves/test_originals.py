@@ -1,5 +1,6 @@
 """What a restart that zrun ends has destroyed comes back. The attempts run in this process."""
 
+import gc
 import logging
 import os
 import shutil
@@ -16,7 +17,7 @@ from tests.worker.hooked import install
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.formats.script_saves import originals
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.formats.script_saves.restart_undo import undo_restart
+from zrun.formats.script_saves.restart_undo import list_changes, undo_restart
 from zrun.restart.script_saves import hooks
 from zrun.restart.verify import results
 from zrun.restart.verify.edits import edits_of
@@ -262,6 +263,57 @@ def test_a_rank_that_goes_on_leaves_the_originals_to_one_that_zrun_ends(restart)
     RESULTS.write_text("untrained")
     other = restart(rank=1, world_size=2).train(30)
     assert names(undo(other).put_back) == ["results.npy"]
+
+
+@pytest.mark.parametrize("name", ["model.pt", "checkpoint.pt"])
+def test_a_save_before_the_first_update_is_no_going_on(restart, name):
+    before = read_output()
+    second = restart()
+    RESULTS.write_text("untrained")
+    for _ in range(3):
+        second.model(torch.ones(20)).sum().backward()
+        second.save(f"out/{name}")
+    end(second)
+    assert read_output().items() >= before.items()
+
+
+def test_a_job_without_steps_goes_on_at_the_backward_pass_after_its_save(start):
+    for number in (1, 2):
+        attempt = start(number, requested_attempt=1)
+        attempt.optimizers.clear()
+        gc.collect()
+        edits_of(attempt.rank).record_start(["train.py"] if number == 2 else [])
+        attempt.train(3).save("net.pth")
+    assert STORE.exists()
+    attempt.train()
+    assert not STORE.exists()
+
+
+@pytest.mark.parametrize("last_attempt", [2, 3])
+@pytest.mark.parametrize("has_loaded", [False, True])
+def test_a_stopped_restart_is_undone_unless_it_has_loaded_a_save(restart, has_loaded, last_attempt):
+    second = restart()
+    if has_loaded:
+        second.load("out/model.pt")
+    RESULTS.write_text("new")
+    with hooks.installed_tracker().paused():
+        undo_restart(Ledger(Path("run/node-0").absolute(), last_attempt, 0), are_all_gone=False, undecided_since=2)
+    assert RESULTS.read_text() == ("new" if has_loaded else "the finished results.npy")
+
+
+def test_a_restart_that_has_failed_names_its_changes_and_may_still_be_undone(restart):
+    before = read_output()
+    restart()
+    clear_folder()
+    with hooks.installed_tracker().paused():
+        outcome = list_changes(Ledger(Path("run/node-0").absolute(), 2, 0), 2)
+        assert {name: (outcome.preserved_dir / name).read_bytes() for name in before} == before
+    assert names(outcome.kept) == names(before)
+    assert str(outcome.preserved_dir) in outcome.describe_rest()[0]
+    assert RESULTS.read_text() == "untrained"
+    undo(restart(3))
+    assert read_output() == before
+    assert not STORE.exists()
 
 
 def test_an_edited_session_is_followed_too(restart):

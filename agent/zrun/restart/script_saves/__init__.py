@@ -10,6 +10,8 @@ the files that the ranks write between two steps.
     announcements/              tells the agent when a save is complete
     latest.py                   finds the newest complete save of the earlier attempts
     handover.py                 passes that to the script, through restart_args.py or resume_option.py
+    early_checkpoint.py         chooses the save to pass to a script without steps
+    save_to_pass.py             tells the coordinator whether there is one
     resumption/                 decides whether the script has then resumed
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
     extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py

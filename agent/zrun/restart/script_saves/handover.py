@@ -19,7 +19,7 @@ from zrun.core.resume_advice import advise_on_unused_save
 from zrun.core.storage import reads
 from zrun.formats.script_saves import history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.formats.script_saves.save_replay import replay_early_saves, replay_saves
+from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
 from zrun.restart.script_saves import cut_off_saves, latest, overwrites
 from zrun.restart.script_saves.latest import Checkpoint
@@ -75,12 +75,6 @@ class Handover:
     def newest(self) -> Checkpoint | None:
         """The newest complete checkpoint of the earlier attempts."""
         return reads.read_or_fail_attempt("the script's checkpoint", lambda: latest.newest_complete(self.earlier_saves))
-
-    @cached_property
-    def newest_early(self) -> Checkpoint | None:
-        """The same for a job without steps. Only `restart.args` passes it, and its `step` counts backward passes."""
-        early_saves = replay_early_saves(self._entries)
-        return reads.read_or_fail_attempt("the script's checkpoint", lambda: latest.newest_complete(early_saves))
 
     def is_shared(self, attempt: int, path: Path | None = None, entries: list[Entry] | None = None) -> bool:
         """Return whether all nodes see the same ledger of that attempt, and the same `path`.

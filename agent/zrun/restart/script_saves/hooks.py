@@ -87,6 +87,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
         # It registers itself as a listener, and tells the agent of each complete save.
         Announcer(rank, tracker)
     rank.step_listeners.append(tracker.step_counted)
+    training_of(rank).protection_reporter.pass_listeners.append(tracker.backward_counted)
     training_of(rank).update_listeners.append(tracker.before_update)
     rank.pollers.extend((tracker.recorder.open_save.poll, tracker.open_outputs.poll))
 
@@ -118,6 +119,7 @@ def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
         tracker.listeners.append(keeper.on_event)
         tracker.ledger.listeners.append(keeper.on_ledger_entry)
         rank.step_listeners.append(keeper.step_counted)
+        training_of(rank).protection_reporter.pass_listeners.append(keeper.backward_counted)
         rank.pollers.append(keeper.poll)
     if tracker.entries:
         other_weights = OtherWeights(tracker)
@@ -222,6 +224,7 @@ def refusal(error: BaseException | None) -> BaseException | None:
     """
     if (tracker := current()) is not None:
         with tracker.guard, tracker.paused():
+            tracker.save_to_pass.check()
             if replacement_error := _judge_end(tracker, error):
                 return replacement_error.with_traceback(None if error is None else error.__traceback__)
     for keeper in _keepers:

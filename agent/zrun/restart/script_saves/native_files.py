@@ -108,6 +108,8 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
         with tracker.guard:
             _report_save(tracker, value, file, examine)
         result = write()
+        with tracker.guard:
+            tracker.save_to_pass.check()
         if isinstance(file, io.BytesIO) and isinstance(value, dict):
             with tracker.guard:
                 _note_buffer(tracker, value, file)

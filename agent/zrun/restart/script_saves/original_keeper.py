@@ -61,6 +61,7 @@ class OriginalKeeper:
         self._workdir = Path.cwd()
         self._steps = 0
         self._has_saved = False
+        self._saved_after_passes = 0
 
         self._recorded: set[Path] = set()
         """The files that existed before, and whose replacement is on record."""
@@ -83,7 +84,8 @@ class OriginalKeeper:
         ledger = self._tracker.ledger
         # A script may start new workers for each stage of its training.
         events = (entry["event"] for entry in ledger.read() if entry["attempt"] == ledger.attempt)
-        if self._rank.is_spawned_worker and originals.GONE_ON in events:
+        has_workers = self._rank.is_spawned_worker or self._tracker.resumption.has_workers
+        if has_workers and originals.GONE_ON in events:
             self.is_active = False
             return
         self._store = Originals(ledger, first_attempt)
@@ -109,10 +111,17 @@ class OriginalKeeper:
     def on_ledger_entry(self, entry: Entry) -> None:
         if not self.is_active or entry["event"] != "written" or entry["kind"] != Kind.STATE:
             return
-        if not entry["setup"] or entry.get("passes"):  # a script without a torch optimizer has only backward passes
-            # zrun may yet end the restart at another file of this save, so wait for the next step if there are steps.
+        # zrun may yet end the restart at another file of this save, so wait until the training continues.
+        if not entry["setup"]:
             self._has_saved = True
-            if not self._steps:
+        # In a job with steps, zrun decides only at the first step, whatever the script has saved before that.
+        elif entry.get("passes") and not self._tracker.has_job_stepped:
+            self._saved_after_passes = entry["passes"]
+
+    def backward_counted(self, passes: int) -> None:
+        """Call after each backward pass before the first step. A script without a torch optimizer has only those."""
+        if self.is_active and 0 < self._saved_after_passes < passes:
+            with self._tracker.paused():
                 self._go_on()
 
     def step_counted(self, step: int) -> None:

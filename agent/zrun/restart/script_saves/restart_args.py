@@ -7,11 +7,15 @@ saves, and its `handover` chooses the checkpoint that the restarted script is gi
 import json
 import shlex
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 from zrun.core import env
-from zrun.restart.script_saves import hooks, latest
+from zrun.core.storage import reads
+from zrun.restart.script_saves import early_checkpoint, hooks, latest
+from zrun.restart.script_saves.early_checkpoint import FilledArguments
 from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
 
 _WAIT: Final = timedelta(days=1)
 """How long a rank waits for the others. The watchdog's setup limit applies first."""
@@ -34,45 +38,47 @@ def extra_arguments(rank: RankContext) -> list[str]:
     # The checkpoint is withheld if zrun is going to restore the script's loop itself.
     if (tracker := hooks.current()) is not None and tracker.handover.is_withheld:
         return []
-    arguments = _on_this_node(rank)
+    choice = _on_this_node(rank)
+    arguments = choice.arguments
     node_count = int(env.of_rank("GROUP_WORLD_SIZE") or 1)
     # Only one node may see the checkpoint, as on a local disk. All ranks must still get the same arguments.
     if node_count > 1:
         arguments = of_any_rank(rank, arguments, "restart-args")
+    if tracker is not None and not tracker.has_job_stepped:
+        training_of(rank).protection_reporter.has_save_to_pass = bool(arguments)
 
     if rank.rank == 0 and arguments:
         rank.say(f"restarting with {shlex.join(arguments)}")
     elif rank.rank == 0 and tracker is not None and tracker.handover.has_mixed_saves:
         rank.warn("restart.args are not applied: several process groups have saved, and one checkpoint cannot suit all")
     elif rank.rank == 0:
-        rank.warn("restart.args are not applied: zrun has not seen this job save a complete checkpoint")
+        obstacle = choice.obstacle or "zrun has not seen this job save a complete checkpoint"
+        rank.warn(f"restart.args are not applied: {obstacle}")
     return arguments
 
 
-def _on_this_node(rank: RankContext) -> list[str]:
+def _on_this_node(rank: RankContext) -> FilledArguments:
     """Return `restart.args` with its placeholders filled in, or nothing if this node sees no checkpoint for it."""
     words = list(rank.settings.restart_args)
     tracker = hooks.current()
     names_checkpoint = any(map(latest.PLACEHOLDER.search, words))  # as in `--resume {checkpoint}`
     # `committed` is the step of zrun's own newest checkpoint, which is reason enough for a flag like `--resume`.
     if rank.settings.committed is not None and not names_checkpoint:
-        return words
+        return FilledArguments(words)
     if tracker is not None:
         # The tracker is paused so that it does not take zrun's own look at the files for the script's.
         with tracker.guard, tracker.paused():
             if not names_checkpoint:
-                return words if tracker.can_resume() else []
+                return FilledArguments(words if tracker.can_resume() else [])
             # Saves are *mixed* if several process groups have made them. No one checkpoint would suit all of those.
             if tracker.handover.has_mixed_saves:
-                return []
+                return FilledArguments()
             if (checkpoint := tracker.handover.newest) is not None:
                 tracker.handover.passed_checkpoint = checkpoint  # to check later that the script has resumed from it
-                return [checkpoint.fill_placeholders(word) for word in words]
-            # Without a torch optimizer, zrun knows no step, so only a number in the save's name can stand for one.
-            early = tracker.handover.newest_early
-            if early is not None and (early.number is not None or not any("{step}" in word for word in words)):
-                return [early.fill_placeholders(word) for word in words]
-    return []
+                return FilledArguments([checkpoint.fill_placeholders(word) for word in words])
+            choose = partial(early_checkpoint.choose, words, tracker.entries)
+            return reads.read_or_fail_attempt("the script's checkpoint", choose)
+    return FilledArguments()
 
 
 def of_any_rank(rank: RankContext, arguments: list[str], topic: str) -> list[str]:

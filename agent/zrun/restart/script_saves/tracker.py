@@ -18,11 +18,11 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import held_files, latest, rescue_saves
+from zrun.restart.script_saves import held_files, rescue_saves
 from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
-from zrun.restart.script_saves.file_events import FileEvent, list_own_folders
+from zrun.restart.script_saves.file_events import FileEvent, Operation, list_own_folders
 from zrun.restart.script_saves.foreign_files import ForeignFiles
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.overwrites import OverwriteWarning
@@ -32,6 +32,7 @@ from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.restart.script_saves.recording.uncounted_saves import UncountedSaves
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
 from zrun.restart.script_saves.resumption.shell import Resumption
+from zrun.restart.script_saves.save_to_pass import SaveToPass
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
@@ -67,6 +68,8 @@ class Tracker:
         """The ledger's entries of the earlier attempts, without the file operations that zrun has undone since."""
         with Guard("the check of the save in the script's cleanup", rank.warn):
             self.entries = rescue_saves.settle_earlier_rescue(rank, ledger, self.entries)
+        self.has_job_stepped = any(entry["event"] in ("stepped", "session") for entry in self.entries)
+        """An earlier attempt has taken a step."""
         self.earlier_files = history.existing_saved_files(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
         self._backups = Backups(rank, run_dir / kept_files.STORE)
@@ -116,6 +119,7 @@ class Tracker:
 
         self.appends = Appends(rank, operations.on_metrics_opened)
         """Reports the data files to which a restart would append the same rows."""
+        self.save_to_pass = SaveToPass(rank, ledger, self.appends)
         self.open_outputs = OpenOutputs(rank, ledger, self.appends)
         self.open_outputs.warn_of_rerun(self.entries)
         self.listeners: list[Callable[[FileEvent], object]] = [
@@ -163,20 +167,9 @@ class Tracker:
         """Pass on a file operation that is about to happen. Any thread may call this."""
         for listener in tuple(self.listeners):
             listener(event)
-        if self.recorder.early_saves.has_state and not self._training.step:
-            self._report_save_to_pass()
-
-    def _report_save_to_pass(self) -> None:
-        """Tell the coordinator that `restart.args` would resume a script without steps, so that it may be restarted."""
-        protection = self._training.protection_reporter
-        settings = self.rank.settings
-        if protection.has_save_to_pass or not settings.restart_args or settings.resume == "never":
-            return
-        # Before a backward pass, a file is a checkpoint only by its name, which is enough for a flag like `--resume`.
-        is_flag = not any(map(latest.PLACEHOLDER.search, settings.restart_args))
-        if protection.has_early_passes or (is_flag and self.appends.has_appended):
-            protection.has_save_to_pass = True
-            protection.report_no_optimizer()
+        # This may be the first append. After any other operation, the file may be about to change.
+        if event.operation is Operation.EXTEND:
+            self.save_to_pass.check()
 
     # The script's progress
 
@@ -215,6 +208,12 @@ class Tracker:
             if self.is_tracking_thread:
                 with self.guard, self.paused():
                     self.ledger.append("continued", step=step, at=time.time())
+
+    def backward_counted(self, _passes: int) -> None:
+        """Call after each backward pass before the first step."""
+        if self.save_to_pass.is_due and self.is_tracking_thread:
+            with self.guard, self.paused():
+                self.save_to_pass.check()
 
     def step_counted(self, _step: int) -> None:
         """After the first step of this process, decide whether the script has resumed."""

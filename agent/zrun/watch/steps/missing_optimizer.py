@@ -21,6 +21,8 @@ def check(rank: RankContext, passes: int) -> None:
     """
     protection = training_of(rank).protection_reporter
     protection.early_passes = passes
+    for listener in protection.pass_listeners:
+        listener(passes)
     if rank.rank != 0 or passes not in (_PASSES_WITHOUT_OPTIMIZER, PASSES_WITHOUT_STEP):
         return
     if passes == _PASSES_WITHOUT_OPTIMIZER and has_optimizer():

@@ -36,6 +36,8 @@ class ProtectionReporter:
         """Returns whether this attempt has loaded the state of an earlier one, or None if that is unknown."""
         self.early_passes = 0
         """The script's backward passes before zrun counted any step, as when it has no torch optimizer."""
+        self.pass_listeners: list[Callable[[int], None]] = []
+        """Called with the number of each such pass."""
         self.has_save_to_pass = False
         """The script has saved before any step, and a restart would get `restart.args` for that save."""
         self.has_split_stream = False

@@ -26,6 +26,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.launch_plan import build_launch_plan, build_spare_plan
 from zrun.decisions.job.membership.node_faults import nodes_under_start_check
 from zrun.decisions.job.persist import is_writer, should_write_early
+from zrun.decisions.job.recovery.late_errors import is_stopped_undecided
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
@@ -117,6 +118,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
         _normalize_ending(_ending(job)),
         _blocks(job),
         _is_to_be_undone(job),
+        is_stopped_undecided(job),
         _standby_nodes(job),
         nodes_under_start_check(job),
     )
@@ -170,6 +172,7 @@ def _derive_work(job: Job, node: Member) -> JobOrder | None:
         persist_early=should_write_early(job),
         blocks=_blocks(job),
         undo=_is_to_be_undone(job),
+        undo_unless_resumed=is_stopped_undecided(job),
     )
 
 

@@ -29,6 +29,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.progress import handle_checkpoint, handle_pruned
+from zrun.decisions.job.recovery.late_errors import account_for_changed_files
 from zrun.decisions.job.state import Conclusion, Job, Member, SnapshotWrite
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
@@ -44,6 +45,7 @@ WRITER_ABSENT: Final = "persist-writer"
 def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, at_once: bool = False) -> None:
     """End the job, after its snapshot has been written unless it must end `at_once`. No rank may be alive."""
     job = context.job
+    conclusion = replace(conclusion, remarks=(*conclusion.remarks, *account_for_changed_files(job)))
     holders = _find_holders(job)
     is_late = job.gone_by is not None and context.now >= job.gone_by
     # Skip the write if there is no time, if no node has a snapshot to write, or if no resume would use that snapshot.

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from zrun.core.diagnosis.risks import (
     ANOTHER_TRAINING,
+    CHANGED_SO_FAR,
     CHECKPOINT_DESTROYED,
     DIFFERING_PART,
     EDITED_TRAINING,
@@ -21,9 +22,13 @@ from zrun.core.diagnosis.risks import (
 )
 from zrun.decisions.events import ProtectionReported, RiskReported
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
+from zrun.decisions.job.running import AT_UNKNOWN_STEP
+from zrun.decisions.job.state import AttemptRecord
 from zrun.decisions.job.stop import abort
-from zrun.decisions.transitions import ACTIVE_STAGES
-from zrun.wire.risks import should_add
+from zrun.decisions.policy import Policy
+from zrun.decisions.transitions import ACTIVE_STAGES, Stage
+from zrun.wire.risks import ResumeRisk, should_add
 
 _FATAL = {
     WEIGHTS_NOT_RESTORED: "the resume did not restore the weights",
@@ -43,6 +48,20 @@ def handle_protection(context: EventContext, event: ProtectionReported) -> None:
         # zrun may have refused to resume the script's loop from its state. Once it saves anew, it has a usable state.
         if event.protection.saver == "zrun":
             attempt.state_refused = False
+        # The ranks may find out only after some steps, when the job's reason already says where the attempt began.
+        job = context.job
+        has_begun = job.stage is Stage.RUNNING and job.reason == f"attempt {attempt.number} began at step 1"
+        if has_begun and has_resumed_at_unknown_step(attempt) and job.policy >= Policy.V11:
+            context.set_reason(f"attempt {attempt.number} {AT_UNKNOWN_STEP}")
+
+
+def _record_changed_files(attempt: AttemptRecord, risk: ResumeRisk) -> None:
+    if risk.code == PUT_BACK:
+        attempt.changed_files = tuple(known for known in attempt.changed_files if known.code == PUT_BACK)
+    if risk.code == PUT_BACK and attempt.fatal_risk is not None:
+        attempt.fatal_risk = replace(attempt.fatal_risk, what=f"{attempt.fatal_risk.what}; {risk.what}")
+    elif should_add(risk, attempt.changed_files):
+        attempt.changed_files += (risk,)
 
 
 def handle_risk(context: EventContext, event: RiskReported) -> None:
@@ -53,9 +72,9 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     """
     job = context.job
     attempt = context.job.latest_attempt
-    if event.risk.code == PUT_BACK:
-        if (ended := job.find_attempt(event.attempt)) is not None and ended.fatal_risk is not None:
-            ended.fatal_risk = replace(ended.fatal_risk, what=f"{ended.fatal_risk.what}; {event.risk.what}")
+    if event.risk.code in (PUT_BACK, CHANGED_SO_FAR):
+        if (ended := job.find_attempt(event.attempt)) is not None:
+            _record_changed_files(ended, event.risk)
         return
     if event.risk.code not in _OF_NO_RESUME and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)

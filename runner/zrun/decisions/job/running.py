@@ -17,11 +17,13 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import all_members_satisfy, is_member, members
 from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
 from zrun.decisions.job.recovery.lost_work import correct_cost, record_cost_of_stop, record_recovery
+from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.state import AttemptRecord, Job, Member
 from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
 
+AT_UNKNOWN_STEP = "resumed at an unknown step; its steps are counted from 1"
 _IN_MEMORY = {"memory": " from memory", "peer": " from the memory of other nodes"}
 """Message suffixes for a resume from a snapshot, by where that was kept."""
 
@@ -121,6 +123,8 @@ def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, ti
         return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
     if not event.first_step and current.delegated:  # a rank has left its work to other processes
         return "is running; its steps are not watched"
+    if event.first_step and has_resumed_at_unknown_step(current) and job.policy >= Policy.V11:
+        return AT_UNKNOWN_STEP
 
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
     # The first step is one that zrun leaves out because of bad data.

@@ -264,6 +264,8 @@ class AttemptRecord(_AssignmentCache):
     """The latest attempt up to this one that was no automatic restart; see recovery/requests.py."""
     late_error: LateError | None = None
     """The error after which this attempt must not train from the beginning again."""
+    changed_files: tuple[ResumeRisk, ...] = ()
+    """What the nodes say of the files that such an attempt has changed or has had put back, until the job ends."""
 
     # What is known about its nodes.
     master_port: int = 0

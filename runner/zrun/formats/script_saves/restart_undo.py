@@ -1,4 +1,4 @@
-"""Puts back the originals (see originals.py) once zrun has ended a restart for the damage that it would do.
+"""Puts back the originals (see originals.py) once zrun has ended a restart for damage, or it has been stopped.
 
 Each node puts back the files of its own disks when its ranks have gone. The node whose ranks go last puts back those
 on shared storage. Nothing is destroyed: the version that does not end up in the script's folder goes to `preserved/`.
@@ -44,14 +44,20 @@ class Outcome:
     failed: list[str] = field(default_factory=list)
     """Their originals were kept, but an error has prevented their return."""
     not_kept: list[str] = field(default_factory=list)
+    kept: list[str] = field(default_factory=list)
+    """Their originals stay, since the restart may go on in another attempt."""
+    elsewhere: list[str] = field(default_factory=list)
+    """The places of those originals that are missing from `preserved_dir`."""
 
     def describe_put_back(self) -> str:
         return f"zrun has put back what the restart had replaced or deleted: {_name(self.put_back)}"
 
     def describe_rest(self) -> list[str]:
         """Return a sentence for each kind of file that is not as it was before the restart."""
-        earlier = f"; see {self.preserved_dir} for what was there before the restart"
+        places = format_list([str(self.preserved_dir), *self.elsewhere], _MAX_NAMED)
+        earlier = f"; see {places} for what was there before the restart"
         kinds = [
+            ("the restart has replaced or deleted files", self.kept, earlier),
             ("the restart has replaced or deleted files that zrun could not keep", self.not_kept, ""),
             ("zrun could not put back files that the restart has replaced or deleted", self.failed, earlier),
             ("zrun has not put back files that someone else has changed since the restart", self.foreign, earlier),
@@ -60,14 +66,13 @@ class Outcome:
         return [f"{what}: {_name(paths)}{remark}" for what, paths, remark in kinds if paths]
 
 
-def undo_restart(ledger: Ledger, *, are_all_gone: bool) -> Outcome | None:
+def undo_restart(ledger: Ledger, *, are_all_gone: bool, undecided_since: int = 0) -> Outcome | None:
     """Call once this node's ranks of the ledger's attempt have gone. Return None if no originals were kept.
 
-    `are_all_gone` says that no node has ranks any more, even if one has not said so, as a lost one. Raises OSError.
+    `are_all_gone` says that no node has ranks any more, even if one has not said so, as a lost one. `undecided_since`
+    is the restart's first attempt, if zrun has not ended it for damage. Raises OSError.
     """
-    first_attempt = originals.find_open_restart(
-        [entry for entry in ledger.read() if entry["attempt"] == ledger.attempt]
-    )
+    first_attempt = _find_restart(ledger.read(), ledger.attempt, undecided_since)
     outcome = None
     if first_attempt is not None:
         outcome = Outcome(ledger.node_dir.parent / kept_files.STORE / f"before-attempt-{first_attempt}")
@@ -75,8 +80,9 @@ def undo_restart(ledger: Ledger, *, are_all_gone: bool) -> Outcome | None:
     ledger.append(_RANKS_GONE, node=ledger.node_dir.name)
 
     # Another node's ranks may have begun to keep originals since the first look.
-    entries = [entry for entry in ledger.read() if entry["attempt"] == ledger.attempt]
-    first_attempt = originals.find_open_restart(entries)
+    entries = ledger.read()
+    first_attempt = _find_restart(entries, ledger.attempt, undecided_since)
+    entries = [entry for entry in entries if entry["attempt"] == ledger.attempt]
     is_last = _find_nodes(ledger) <= {entry["node"] for entry in entries if entry["event"] == _RANKS_GONE}
     if first_attempt is None or not (is_last or are_all_gone):
         return outcome
@@ -91,10 +97,35 @@ def undo_restart(ledger: Ledger, *, are_all_gone: bool) -> Outcome | None:
         pass  # the files have to return even on a full disk
     undo = _Undo(store, outcome)
     undo.put_back_all("")
-    outcome.not_kept += sorted({entry["path"] for entry in undo.writes if entry["event"] == originals.SKIPPED})
+    outcome.not_kept += undo.skipped_paths
     if is_last and not (store.folder / _IN_USE).exists():
         store.delete()
     return outcome
+
+
+def list_changes(ledger: Ledger, undecided_since: int) -> Outcome | None:
+    """Return what `undo_restart` would deal with, and give the originals their own names in the store. Raises OSError.
+
+    It changes none of the script's files, so another attempt may follow.
+    """
+    first_attempt = _find_restart(ledger.read(), ledger.attempt, undecided_since)
+    if first_attempt is None:
+        return None
+    store = Originals(ledger, first_attempt)
+    outcome = Outcome(store.folder / "files")
+    undo = _Undo(store, outcome)
+    undo.list_all(ledger.node_dir.name)
+    outcome.not_kept += undo.skipped_paths
+    return outcome
+
+
+def _find_restart(entries: Sequence[Entry], attempt: int, undecided_since: int) -> int | None:
+    """Return the first attempt of the restart whose originals count for `attempt`."""
+    entries = [entry for entry in entries if (undecided_since or attempt) <= entry["attempt"] <= attempt]
+    # A script that has loaded its save may have done new work without any step, such as an evaluation.
+    if undecided_since and any(entry["event"] in ("resumed", "warmed-up") for entry in entries):
+        return None
+    return originals.find_open_restart(entries)
 
 
 def _find_nodes(ledger: Ledger) -> set[str]:
@@ -106,11 +137,12 @@ def _find_nodes(ledger: Ledger) -> set[str]:
 
 class _Undo:
     def __init__(self, store: Originals, outcome: Outcome) -> None:
-        self.writes = store.writes.read() if store.folder.exists() else []
+        writes = store.writes.read() if store.folder.exists() else []
+        self.skipped_paths = sorted({entry["path"] for entry in writes if entry["event"] == originals.SKIPPED})
         self._store = store
         self._outcome = outcome
         self._writes_by_path: defaultdict[str, list[Entry]] = defaultdict(list)
-        for entry in self.writes:
+        for entry in writes:
             self._writes_by_path[entry["path"]].append(entry)
 
     def put_back_all(self, node: str) -> None:
@@ -127,19 +159,28 @@ class _Undo:
                 self._outcome.failed.append(original.path)
                 self._preserve(original)
 
+    def list_all(self, node: str) -> None:
+        for original in self._store.read():
+            if original.change != Change.REPLACED or original.node not in ("", node) or _is_unchanged(original):
+                continue
+            if not _is_kept(original):
+                self._outcome.not_kept.append(original.path)
+                continue
+            self._outcome.kept.append(original.path)
+            # The preserved copy of a save may be huge, and has its own name already.
+            means = (kept_files.copy,) if Path(original.place).is_relative_to(self._store.folder) else ()
+            target = self._outcome.preserved_dir / self._relative(Path(original.path))
+            try:
+                kept_files.keep(Path(original.place), [target], kept_files.link, *means)
+            except OSError:
+                self._outcome.elsewhere.append(original.place)
+
     def _settle(self, original: Original, *, is_open: bool) -> None:
-        path = Path(original.path)
-        place = Path(original.place)
-        version = _read_version(path)
-        is_kept = bool(original.place) and _read_version(place) == original.place_version
-        if is_kept and version is not None and version[0] <= _COMPARED_BYTES:
-            is_unchanged = filecmp.cmp(path, place, shallow=False)
-        else:
-            is_unchanged = version == original.version
-        if is_unchanged:
+        if _is_unchanged(original):
             return
 
-        if not is_kept:
+        version = _read_version(Path(original.path))
+        if not _is_kept(original):
             self._outcome.not_kept.append(original.path)
         elif is_open or not _is_of_restart(version, self._writes_by_path[original.path]):
             self._outcome.foreign.append(original.path)
@@ -188,6 +229,17 @@ class _Undo:
     def _relative(self, path: Path) -> Path:
         """Shorten the path by what it has in common with the run directory."""
         return path.relative_to(os.path.commonpath([path.parent, self._store.run_dir.resolve()]))
+
+
+def _is_kept(original: Original) -> bool:
+    return bool(original.place) and _read_version(Path(original.place)) == original.place_version
+
+
+def _is_unchanged(original: Original) -> bool:
+    version = _read_version(Path(original.path))
+    if _is_kept(original) and version is not None and version[0] <= _COMPARED_BYTES:
+        return filecmp.cmp(original.path, original.place, shallow=False)
+    return version == original.version
 
 
 def _is_of_restart(version: Version | None, writes: Sequence[Entry]) -> bool:

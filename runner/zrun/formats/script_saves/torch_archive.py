@@ -32,6 +32,15 @@ def lacks_records(path: Path) -> bool:
         return False
 
 
+def read_storage_sizes(path: Path) -> set[int]:
+    """Return the sizes in bytes that the storages have, or none if the file is no readable archive of torch."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            return {record.file_size for record in archive.infolist() if record.filename.split("/")[1:2] == ["data"]}
+    except Exception:
+        return set()
+
+
 def _lacks_records(archive: zipfile.ZipFile) -> bool:
     records = {record.filename.partition("/")[2]: record for record in archive.infolist()}
     if _SERIALIZATION_ID not in records:

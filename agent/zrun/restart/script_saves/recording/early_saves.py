@@ -22,8 +22,6 @@ class EarlySaves:
     """Answers the SaveRecorder's questions about the files and folders that are written before the first step."""
 
     def __init__(self, rank: RankContext, ledger: Ledger) -> None:
-        self.has_state = False
-        """A file with training state has been recorded before the first step, be it only because of its name."""
         self._ledger = ledger
         self._training = training_of(rank)
         self._is_cut = False

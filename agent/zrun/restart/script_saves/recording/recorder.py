@@ -111,7 +111,6 @@ class SaveRecorder:
             kind = early_kind
         elif not kind or not may_be_save:
             return
-        self.early_saves.has_state |= not has_trained and kind is Kind.STATE
 
         if path.suffix == ".distcp":
             holds = self.contents_of_shards.get(path.parent)

@@ -31,7 +31,8 @@ def reason_not_to_repeat(job: Job, cause: Cause) -> str:
         return ""
     if is_stage_before_training(job):
         return "not retried: this line of the command has taken no training step"
-    if any(attempt.protection is not None and attempt.protection.has_save_to_pass for attempt in job.attempts):
+    protection = next((attempt.protection for attempt in reversed(job.attempts) if attempt.protection), None)
+    if protection is not None and protection.has_save_to_pass:
         return ""
     names = sorted({PurePath(path).name for paths in job.latest_attempt.appended.values() for path in paths})
     return f"not retried: a restart would append to {format_list(names, 3)} again" if names else ""

@@ -7,16 +7,21 @@ error. If the script had saved weights after that step, and then loads nothing, 
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.diagnosis.outage import Outage
-from zrun.core.diagnosis.risks import TRAINING_REPEATED
+from zrun.core.diagnosis.risks import NOT_PUT_BACK, PUT_BACK, TRAINING_REPEATED
 from zrun.core.states import FaultClass
 from zrun.decisions.job.recovery.error_patterns import Occurrence, is_script_exception
 from zrun.decisions.job.recovery.requests import asks_for_restarts
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, LateError
+from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.signature import failure_signature
+from zrun.decisions.transitions import Stage
 from zrun.spec.job import JobSpec
+from zrun.wire.risks import should_add
 
 _TORCH_DISTRIBUTED: Final = "torch.distributed."
 
@@ -30,6 +35,29 @@ def find_late_error(job: Job) -> LateError | None:
     if attempt.late_error is not None and _is_undecided(attempt, attempt.late_error):
         return attempt.late_error
     return _find_in_attempt(job, job.spec, attempt)
+
+
+def is_stopped_undecided(job: Job) -> bool:
+    """Whether a stop ends a restart after a late error that is not known to resume or to start over.
+
+    A preemption does not count, since it may leave no time to put the files back.
+    """
+    attempt = job.latest_attempt
+    if attempt is None or attempt.late_error is None or job.policy < Policy.V11:
+        return False
+    is_stopped = job.stage is Stage.STOPPING and job.pending_stop is not None and job.pending_stop.what != "preempt"
+    return is_stopped and _is_undecided(attempt, attempt.late_error)
+
+
+def account_for_changed_files(job: Job) -> tuple[str, ...]:
+    """Call as the job ends. List the files that are not as before the restart, and return remarks on those that are."""
+    if (attempt := job.latest_attempt) is None:
+        return ()
+    findings, attempt.changed_files = attempt.changed_files, ()
+    for finding in findings:
+        if finding.code != PUT_BACK and should_add(risk := replace(finding, code=NOT_PUT_BACK), job.resume_risks):
+            job.resume_risks.append(risk)
+    return tuple(finding.what for finding in findings if finding.code == PUT_BACK)
 
 
 def _is_undecided(attempt: AttemptRecord, error: LateError) -> bool:
