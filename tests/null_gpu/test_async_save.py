@@ -40,6 +40,32 @@ saving.result()
 dist.destroy_process_group()
 """
 
+ONLY_RANK_0 = """
+import os, time, torch, torch.distributed as dist
+
+torch.cuda.set_device(int(os.environ["RANK"]))
+dist.init_process_group("cpu:gloo,cuda:nccl")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1).cuda())
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(1, 121):
+    loss = model(torch.randn(4, 8).cuda()).square().mean()
+    loss.backward()
+    optimizer.step()
+    loss.item()
+    time.sleep(0.02)
+    if step == 100 and dist.get_rank() == 0:
+        dist.all_gather_object([None, None], step)
+"""
+
+
+def test_a_host_collective_of_the_training_is_still_compared_with_those_on_the_device(folder, null_gpu_env):
+    folder.write("train.py", ONLY_RANK_0)
+    folder.env |= null_gpu_env(compute=True)
+    folder.type("--nproc-per-node", "2", "train.py")
+    assert folder.finish(300) != 0
+    assert "the ranks took different paths" in folder.output()
+    assert "attempt 2" not in folder.output()
+
 
 @pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl"])
 def test_the_job_finishes_in_its_first_attempt(folder, null_gpu_env, backend):

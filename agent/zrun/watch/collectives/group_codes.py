@@ -5,14 +5,14 @@ from typing import Any, NamedTuple
 
 
 class GroupCodes(NamedTuple):
-    """The codes of a group's collectives on a device, and of those on the host.
+    """The code of a group's collectives, and that of those which another thread runs on the host.
 
     They differ if the group has two backends, as with "cpu:gloo,cuda:nccl". Each backend orders only its own
     collectives, so those of an asynchronous save may fall between different collectives of the training on each rank.
     """
 
-    device: int
-    host: int
+    usual: int
+    host_thread: int
 
 
 def codes_of(group: Any) -> GroupCodes:

@@ -137,8 +137,8 @@ class Recorder:
             device = None
 
         on_device = device is not None
-        group_code = codes.device if on_device else codes.host
         in_background = threading.get_ident() != self._main_thread and not self._serves_training()
+        group_code = codes.host_thread if in_background and not on_device else codes.usual
         is_point_to_point = OPS[op] in POINT_TO_POINT
         # Markers count the collectives of a whole group, and a send or receive involves only two of its ranks.
         if not is_point_to_point:
