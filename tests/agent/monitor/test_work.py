@@ -215,3 +215,18 @@ def test_a_suspension_ends_neither_work_nor_steady_traffic(per_second, is_work):
         meter.record(totals_after(second), disturbed=False)
     meter.record(totals_after(20, 600), disturbed=False, suspended_s=time_suspended(601))
     assert (meter.works, meter.has_steady_traffic) == (is_work, not is_work)
+
+
+@pytest.mark.parametrize(
+    ("threads", "every_s", "is_steady"), [(4, 5, True), (4, 1, True), (1, 5, False), (4, 15, False)]
+)
+def test_requests_on_connections_of_their_own_count_although_their_answers_are_never_seen(threads, every_s, is_steady):
+    def totals_at(second):
+        return Totals(at=second, sockets={threads * (second // every_s) + thread: 200 for thread in range(threads)})
+
+    meter = WorkMeter(totals_at(0))
+    steady = []
+    for second in range(1, 60):
+        meter.record(totals_at(second), disturbed=False)
+        steady.append(meter.has_steady_traffic and not meter.works)
+    assert steady[24:] == [is_steady] * 35

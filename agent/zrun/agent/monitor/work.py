@@ -28,6 +28,11 @@ _STEADY_AFTER_S: Final = 12.0
 """Traffic must have gone on for longer than a gap, or a tracker's first burst would pass for steady."""
 _LEAST_EXCHANGE: Final = 1024
 """Fewer bytes do not end a gap. A tracker may poll its server between its bursts."""
+_CLOSED_BYTES: Final = 4096
+"""What a connection is taken to have moved before it closed, which the kernel no longer tells.
+
+A request on a connection of its own gets its whole answer just before that. TLS alone needs about this much.
+"""
 
 
 class _Interval(NamedTuple):
@@ -36,6 +41,8 @@ class _Interval(NamedTuple):
     cpu_s: float
     file_bytes: int
     network_bytes: int
+    exchanged_bytes: int
+    """With an estimate for the connections that have closed, which counts for steady traffic, and not for work."""
     main_thread_moved: bool
 
 
@@ -68,19 +75,21 @@ class WorkMeter:
 
         # A dump wakes the main thread, and may be written by it. But it prints nothing.
         is_scripts_doing = not disturbed or totals.printed_bytes != before.printed_bytes
+        network_bytes = transferred(before.sockets, totals.sockets)
         interval = _Interval(
             ended_at=now,
             seconds=totals.at - before.at - suspended_s,
             cpu_s=max(0.0, totals.cpu_s - before.cpu_s),  # a process may have left the tree with its totals
             file_bytes=0 if disturbed else max(0, totals.file_bytes - before.file_bytes),
-            network_bytes=transferred(before.sockets, totals.sockets),
+            network_bytes=network_bytes,
+            exchanged_bytes=network_bytes + _CLOSED_BYTES * len(before.sockets.keys() - totals.sockets.keys()),
             main_thread_moved=is_scripts_doing and _has_main_thread_moved_data(before, totals),
         )
         self._intervals.append(interval)
         self._follow_traffic(interval)
 
     def _follow_traffic(self, latest: _Interval) -> None:
-        self._quiet_bytes += latest.network_bytes
+        self._quiet_bytes += latest.exchanged_bytes
         if self._quiet_bytes < _LEAST_EXCHANGE:
             self._quiet_s += latest.seconds
             if self._quiet_s >= _QUIET_S:
@@ -92,7 +101,7 @@ class WorkMeter:
         self._quiet_bytes = 0
         self._traffic_since = min(self._traffic_since, latest.ended_at)
         since_gap = [interval for interval in self._intervals if interval.ended_at >= self._traffic_since]
-        rate = sum(interval.network_bytes for interval in since_gap) / sum(interval.seconds for interval in since_gap)
+        rate = sum(interval.exchanged_bytes for interval in since_gap) / sum(interval.seconds for interval in since_gap)
         has_lasted = latest.ended_at - self._traffic_since >= _STEADY_AFTER_S
         self.has_steady_traffic = has_lasted and rate >= LEAST_BYTES_PER_S
 
