@@ -235,6 +235,15 @@ def test_a_stall_that_returns_at_its_place_gets_30_and_then_90_minutes(loop, ran
     assert ends == pytest.approx([MINUTE * wanted for wanted in minutes], rel=0.06)
 
 
+def test_work_at_one_line_is_one_place_whichever_function_its_stack_shows():
+    job = aged("plain", 1)
+    ends = []
+    for number in range(3):
+        job.call = f"library.function_{number}"
+        ends += ends_at_one_place(job, "busy", count=1)
+    assert ends == pytest.approx([30 * MINUTE, 30 * MINUTE, 90 * MINUTE], rel=0.06)
+
+
 def test_another_library_function_below_the_same_line_is_another_place():
     job = aged("session", 1)
     ends_at_one_place(job, "idle", count=1)

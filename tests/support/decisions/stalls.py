@@ -107,7 +107,7 @@ class StallingJob:
             tick_s = 1.0 if age_s < 5 else 5.0
             next_age_s = age_s + tick_s if age_s < max(65, works_s + 40) else 1.25 * age_s
             due_s = age_s + view["ends_in_s"] + 0.1 if view is not None and view["ends_in_s"] else NEVER
-            self.play.given(After(min(next_age_s, lasts_s, due_s) - age_s))
+            self.play.given(After(max(0.001, min(next_age_s, lasts_s, due_s) - age_s)))
             age_s = 1.0 + self.play.now - began_at
 
         if not goes_on:

@@ -298,7 +298,9 @@ class Player:
         if self.job.open_incident is not None and self.job.open_incident.attempt == self.attempt:
             self.collected = self.job.open_incident.number  # the agent has taken the stacks
             evidence["source_lines"] = {str(last): stall.line}
-            evidence["source_calls"] = {str(last): f"library.{stall.kind}"}
+            # The stack of a rank that computes shows any of many functions.
+            function = f"compute_{self.collected}" if stall.kind == "busy" else stall.kind
+            evidence["source_calls"] = {str(last): f"library.{function}"}
             if stall.kind == "locked":
                 evidence["waiting"] = {str(last): Wait.LOCKED}
         if not self.as_in_0_9 and meter.has_steady_traffic and not meter.works:

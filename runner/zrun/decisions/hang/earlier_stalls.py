@@ -53,10 +53,9 @@ def wait_at_place_s(job: Job, event: Suspected) -> float:
 
     A script that saves before each of its pauses never returns to the step of one, but it does return to its line.
     """
-    place = _find_place(event)
-    if job.policy < Policy.V11 or place is None:
+    if job.policy < Policy.V11:
         return 0.0
-    count = sum(_find_place(earlier) == place for _, earlier in ended_without_proof(job))
+    count = sum(_is_same_place(earlier, event) for _, earlier in ended_without_proof(job))
     return _WAITS_AT_PLACE_S[min(count, len(_WAITS_AT_PLACE_S) - 1)]
 
 
@@ -81,16 +80,22 @@ def _step_of(job: Job, event: Suspected) -> int:
     return event.step or (job.attempts[event.attempt - 1].resumed_step or 0) + 1
 
 
-def _find_place(event: Suspected) -> tuple[str | None, str | None] | None:
-    """Return the user's line and the library function below it, if those tell one pause from another.
+def _is_same_place(first: Suspected, second: Suspected) -> bool:
+    """Compare the user's lines, and the library functions below them."""
+    if not (_has_place(first) and _has_place(second)) or first.where != second.where:
+        return False
+    # A rank that works is in another function at every moment, so the one that its stack has shown is chance.
+    if any(event.stall is not None and event.stall.activity is Activity.BUSY for event in (first, second)):
+        return True
+    return first.calls.get(first.ranks[0]) == second.calls.get(second.ranks[0])
 
-    They do not for a stuck kernel, whose host has run ahead, nor for a wait for a batch, which is always at one line.
-    """
+
+def _has_place(event: Suspected) -> bool:
+    """A stuck kernel has none, since its host has run ahead. Nor has a wait for a batch, which is always alike."""
     stall = event.stall
     if stall is None or stall.activity.is_stuck or stall.awaits_batch or event.on_device:
-        return None
-    call = event.calls.get(event.ranks[0])
-    return (event.where, call) if event.where or call else None
+        return False
+    return bool(event.where or event.calls)
 
 
 def _length_s(job: Job, incident: Incident, event: Suspected) -> float:
