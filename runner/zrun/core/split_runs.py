@@ -49,9 +49,14 @@ def find_checkpoints(run_dir: Path, checkpoint_dir: str) -> Path | None:
 
 
 def link_checkpoints(run_dir: Path, checkpoint_dir: str) -> None:
-    """Let readers find a split run's checkpoints in its directory. Raises OSError."""
+    """Let readers find a split run's checkpoints in its directory, and hide them from git. Raises OSError."""
+    project_folder = find_project_folder(run_dir)
+    if project_folder is None or (target := find_checkpoints(run_dir, checkpoint_dir)) is None:
+        return
+    with suppress(OSError):  # the ranks report a directory that they cannot write
+        private_files.make_unversioned_folder(project_folder)
     link = run_dir / checkpoint_dir
-    if (target := find_checkpoints(run_dir, checkpoint_dir)) is not None and not os.path.lexists(link):
+    if not os.path.lexists(link):
         private_files.make_folder(link.parent)
         link.symlink_to(target)
 

@@ -208,11 +208,22 @@ class CommandPart(RunObserver):
     def command(self) -> Command:
         """Return the object that chooses this launch's run. Despite its name, it stands for this launch alone."""
         command = replace(self._matcher, spec=self.spec)
-        if self._requested_run is None:
+        job = self._requested_run.job if self._requested_run else self._find_requested_lost_run(command)
+        if job is None:
             return command
         options = self._context.options
         step = int(options["step"]) if "step" in options else None
-        return replace(command, resume=self._requested_run.job, step=step, skip_batches=options.get("skip-batches"))
+        return replace(command, resume=job, step=step, skip_batches=options.get("skip-batches"))
+
+    def _find_requested_lost_run(self, command: Command) -> str | None:
+        """Return the id of the split run that `--resume` gives to this launch, although its directory is gone."""
+        job = self._context.options.get("resume")
+        if job is None or not self.is_first or (not job and self._last_run is not None):
+            return None
+        records = command.find_lost_split_runs()
+        if job:
+            return job if any(record.folder.job == job for record in records) else None
+        return records[0].folder.job if len(records) == 1 and not records[0].has_twin else None
 
     # Passing over
 

@@ -89,7 +89,7 @@ def _remove_if_unused(folder: RunFolder, control: Path) -> None:
     if (project_folder := split_runs.find_project_folder(folder.root)) is None:
         return
     control = control.resolve()
-    # Every entry is a folder on the way to the control folder, or a file directly in that.
-    entries = (path.resolve() for path in project_folder.rglob("*"))
+    # Every other entry is a folder on the way to the control folder, or a file directly in that.
+    entries = (path.resolve() for path in project_folder.rglob("*") if path != RunFolder(project_folder).gitignore)
     if all(control.is_relative_to(path) or (path.parent == control and path.is_file()) for path in entries):
         shutil.rmtree(project_folder)

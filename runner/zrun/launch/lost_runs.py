@@ -20,13 +20,18 @@ def find_warnings(runs_dir: Path, *, is_chosen: bool) -> Iterator[str]:
     # Whoever works in the temporary directory does not expect its files to last.
     is_temporary = any(map(runs_dir.is_relative_to, ("/tmp", env.get("TMPDIR") or "/tmp")))  # noqa: S108 - only compared
     is_first_task = env.get("SLURM_PROCID", "0") == "0"
-    is_split = split_runs.find_project_runs(runs_dir) is not None
-    if is_first_task and not is_chosen and (is_split or not is_temporary) and ends_with_container(runs_dir):
-        lost = "the run's logs and records" if is_split else "the run and what zrun saves in it"
-        yield (
-            f"{runs_dir} is on no lasting volume, so {lost} end with the container; "
-            "keep them on a volume with --run-dir DIR"
-        )
+    if is_first_task and not is_chosen and ends_with_container(runs_dir):
+        if project_runs := split_runs.find_project_runs(runs_dir):
+            yield (
+                f"{runs_dir} is on no lasting volume, so the run's records end with the container. In a new one, zrun "
+                f"cannot resume Trainer or Lightning, and uses the checkpoints in {project_runs} only on request; "
+                "to keep the records, mount another volume that has private modes, and name it with --run-dir"
+            )
+        elif not is_temporary:
+            yield (
+                f"{runs_dir} is on no lasting volume, so the run and what zrun saves in it end with the container; "
+                "keep them on a volume with --run-dir DIR"
+            )
 
     # The other nodes need not share the first one's directory.
     job = slurm_job.from_env()
@@ -35,6 +40,17 @@ def find_warnings(runs_dir: Path, *, is_chosen: bool) -> Iterator[str]:
             f"Slurm has requeued job {job.id}, but {runs_dir} has no run of it; if it has trained before, "
             "give it a --run-dir that outlasts the node and the container"
         )
+
+
+def qualify_resume_hint(hint: str, folder: RunFolder, *, is_command: bool) -> str:
+    """Return the advice on how to resume a run, with its limits if a split run's records end with the container."""
+    if split_runs.find_project_folder(folder.root) is None or not ends_with_container(folder.root):
+        return hint
+    session = f", or a Session with --resume={folder.job}" if is_command else ""
+    return (
+        f"in this container, {hint}. A new container lacks the run's records, so there only a script that loads "
+        f"its own checkpoint resumes{session}"
+    )
 
 
 def list_split_checkpoints(runs_dir: Path, spec: JobSpec) -> dict[str, Path]:

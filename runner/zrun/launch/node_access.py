@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from zrun.core import env
+from zrun.core import env, split_runs
 from zrun.core.auth.tokens import LOCKED_OUT_PATH
 from zrun.core.errors import NotAllowedError, ZrunError
 from zrun.core.host.file_system import is_network, kind_of
@@ -22,7 +22,7 @@ from zrun.spec.job import JobSpec
 if TYPE_CHECKING:
     from zrun.client.http import Client
 
-HINT: Final = """start all nodes in a shared directory, or set the same ZRUN_TOKEN on all of them. On Kubernetes, run
+_ON_KUBERNETES: Final = """On Kubernetes, run
     kubectl create secret generic zrun-job-token --from-literal=token=$(openssl rand -hex 32)
   and add to the container in the manifest (in a TrainJob, to spec.trainer):
     env:
@@ -30,6 +30,14 @@ HINT: Final = """start all nodes in a shared directory, or set the same ZRUN_TOK
         valueFrom: {secretKeyRef: {name: zrun-job-token, key: token}}"""
 LATECOMERS_S: Final = 15.0
 """How long the first node stays after the first refusal, so that the remaining nodes learn the cause too."""
+
+
+def advise_on_token(runs_dir: Path) -> str:
+    """Say how the nodes can get the same token."""
+    if project_runs := split_runs.find_project_runs(runs_dir):
+        why = f"the file system of {project_runs.parent} has fixed modes, so no private token can be shared there"
+        return f"{why}; set the same ZRUN_TOKEN on all nodes. {_ON_KUBERNETES}"
+    return f"start all nodes in a shared directory, or set the same ZRUN_TOKEN on all of them. {_ON_KUBERNETES}"
 
 
 def token_wait_s(runs_dir: Path) -> float:
@@ -42,7 +50,8 @@ def refuse_isolated_pod(runs_dir: Path, first_node: str) -> None:
     # A training operator sets PET_NNODES for torchrun. An overlay is the container's own file system, and no volume.
     in_pod = env.get("KUBERNETES_SERVICE_HOST") and env.get("PET_NNODES")
     if in_pod and not _is_address_or_localhost(first_node) and kind_of(runs_dir) == "overlay":
-        raise NotAllowedError(f"this pod has no ZRUN_TOKEN, and other pods cannot read {runs_dir}", HINT)
+        why = f"this pod has no ZRUN_TOKEN, and other pods cannot read {runs_dir}"
+        raise NotAllowedError(why, advise_on_token(runs_dir))
 
 
 def _is_address_or_localhost(host: str) -> bool:
@@ -105,6 +114,7 @@ class JoinWatch:
         self.locked_out = sorted(refused)
         return "other nodes have no token for this job"
 
-    def raise_if_locked_out(self) -> None:
+    def raise_if_locked_out(self, runs_dir: Path) -> None:
         if self.locked_out:
-            raise NotAllowedError(f"no token for this job on node {', '.join(self.locked_out[:5])}", HINT)
+            why = f"no token for this job on node {', '.join(self.locked_out[:5])}"
+            raise NotAllowedError(why, advise_on_token(runs_dir))

@@ -24,6 +24,7 @@ import msgspec
 from zrun.client.lookup import is_supervised
 from zrun.client.stored import read_spec, read_verdict
 from zrun.core import env, split_runs
+from zrun.core.errors import UsageError
 from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.moves import possible_moves
@@ -100,7 +101,7 @@ class Command:
         if choice.folder is not None or self.fresh or self.spec.observe:
             return choice
         # No earlier run was chosen, but `checkpoint.dir` may hold the checkpoints of one whose directory is gone.
-        return self._recreate_lost_run() or choice
+        return self._recreate_lost_run() or self._choose_lost_split_run(choice)
 
     def find_predecessor(self) -> RunFolder | None:
         """Return the run that the command continues unless it is live, if a lease may have to show that."""
@@ -152,10 +153,11 @@ class Command:
         # A copy beside the checkpoints outlives the run directory.
         if (directory := self._checkpoint_dir(folder.job)) is not None:
             adoption.leave_record(directory, record)
-        # Split runs each have their own copy. Only the command's last run may be adopted later.
-        for job, other_directory in lost_runs.list_split_checkpoints(self.runs_dir, self.spec).items():
-            is_earlier = job != folder.job and RunFolder(self.runs_dir / job) not in twins
-            if is_earlier and (other := adoption.read_record(other_directory)) and self._is_own_record(other):
+        # Split runs each have their own copy. A later `--resume` means this run, or one that may still be live.
+        for other_directory, other in self._list_split_records().items():
+            earlier = RunFolder(self.runs_dir / other.folder.job)
+            is_superseded = earlier not in (folder, *twins) and self._is_exact_record(other)
+            if is_superseded and not holders.has_lease(earlier, self.spec.checkpoint.dir):
                 adoption.remove_record(other_directory)
 
     def resume_advice(self, job: str) -> str:
@@ -287,12 +289,42 @@ class Command:
         return adoption.adopt(directory, job=job, name=self.spec.name, runs_dir=self.runs_dir, say=self.say)
 
     def _find_own_lost_run(self) -> str:
-        """Return the id that a record beside the checkpoints names, or ""."""
-        in_project = lost_runs.list_split_checkpoints(self.runs_dir, self.spec).values()
-        for directory in filter(None, (self._absolute_checkpoint_dir(), *in_project)):
-            if (record := adoption.read_record(directory)) is not None and self._is_own_lost_run(record):
-                return record.folder.job
-        return ""
+        """Return the id that the record in an absolute `checkpoint.dir` names, or ""."""
+        directory = self._absolute_checkpoint_dir()
+        record = None if directory is None else adoption.read_record(directory)
+        return record.folder.job if record is not None and self._is_own_lost_run(record) else ""
+
+    def _choose_lost_split_run(self, new_run: RunChoice) -> RunChoice:
+        """Continue a split run whose directory is gone, but only for `--resume`. Raises UsageError if several fit.
+
+        Only that directory could tell whether the run was stopped, has failed, or had read other files.
+        """
+        jobs = [record.folder.job for record in self.find_lost_split_runs()]
+        if not jobs or self.spec.checkpoint.resume == "never":
+            return new_run
+
+        listed = format_list(jobs, MOST_NAMED)
+        if self.resume is None:
+            why = f"the records of {listed} are not here, so zrun cannot tell whether to continue"
+            job = jobs[0] if len(jobs) == 1 else "JOB"
+            message = f"{why}; starting a new run (--resume={job} would give a Session that run's checkpoints)"
+            return new_run if new_run.message else RunChoice(None, message)
+        if len(jobs) > 1:
+            raise UsageError(f"--resume could mean several runs: {listed}", "choose one with --resume=JOB")
+        return self._recreate_lost_run(jobs[0]) or new_run
+
+    def find_lost_split_runs(self) -> list[CommandRecord]:
+        """Return the records of this command's split runs that have checkpoints, and have lost their directories."""
+        records = [record for record in self._list_split_records().values() if self._is_own_lost_run(record)]
+        return list(filter(self._is_exact_record, records)) or records
+
+    def _list_split_records(self) -> dict[Path, CommandRecord]:
+        """Return the records of the split runs of this name that have checkpoints, by their `checkpoint.dir`."""
+        return {
+            directory: record
+            for job, directory in lost_runs.list_split_checkpoints(self.runs_dir, self.spec).items()
+            if (record := adoption.read_record(directory)) and adoption.has_checkpoints(directory, job, self.spec.name)
+        }
 
     def _is_own_lost_run(self, record: CommandRecord) -> bool:
         """Whether the recorded run has lost its directory, and its command counts as this one."""
@@ -304,11 +336,15 @@ class Command:
         # The record does not name its Slurm job, so only a requeue shows that this job may have made it.
         if self._has_hidden_arguments() and self.slurm is not None and not self.slurm.requeue_count:
             return False
-        return self._is_own_record(record)
-
-    def _is_own_record(self, record: CommandRecord) -> bool:
         changed = self.compare(record)
         return self._may_adopt(None if changed is None else Match(changed.variables, len(changed.words)))
+
+    def _is_exact_record(self, record: CommandRecord) -> bool:
+        """Whether the record is of this very command, or of one with the same `--name`."""
+        if self.named:
+            return True
+        changed = self.compare(record)
+        return changed is not None and not (changed.variables or changed.words)
 
 
 def mark_twins(folders: Iterable[RunFolder]) -> None:

@@ -112,9 +112,9 @@ def plan_removal(folder: RunFolder) -> Removal:
     needed_by_spared = {parent for path in spared for parent in path.parents}
     if spared:
         needed_by_spared.update(_identifying_files(folder))
-        if split_runs.find_project_folder(folder.root) is not None:
+        if (in_project := split_runs.find_project_folder(folder.root)) is not None:
             link = folder.root / read_spec(folder)["checkpoint"]["dir"]
-            needed_by_spared.update((link, *link.parents, folder.root))
+            needed_by_spared.update((link, *link.parents, folder.root, RunFolder(in_project).gitignore))
 
     # These go last, so that commands still find a run whose deletion has failed.
     last = (*_identifying_files(folder), folder.root)

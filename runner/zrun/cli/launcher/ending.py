@@ -7,9 +7,10 @@ from zrun.client.disk_use import is_deleted
 from zrun.client.lookup import Target
 from zrun.client.stored import read_spec
 from zrun.core.resume_advice import TYPED, repeat_command
+from zrun.core.run_dir import RunFolder
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.views.decoding import StatusView, last_incident
-from zrun.launch import command_record
+from zrun.launch import command_record, lost_runs
 from zrun.launch.supervisor import backend
 
 
@@ -31,15 +32,24 @@ def print_verdict(target: Target, verdict: StatusView, display: Display) -> None
 
 
 def find_better_hint(target: Target, verdict: StatusView) -> str | None:
-    """Return how to resume a preempted job, if the run directory shows that the verdict's hint does not apply."""
+    """Return how to resume a job, if the run directory shows that the verdict's hint does not apply as it is."""
     folder = target.folder
-    if folder is None or verdict["state"] != JobState.PREEMPTED:
+    if folder is None or verdict["state"] not in {JobState.PREEMPTED, JobState.STOPPED}:
         return None
 
+    hint = verdict["hint"]
+    if verdict["state"] == JobState.PREEMPTED:
+        hint = _advise_preempted(folder, verdict) or hint
+    if hint and verdict["checkpoints"]:
+        hint = lost_runs.qualify_resume_hint(hint, folder, is_command=bool(read_spec(folder)["torchrun"]))
+    return None if hint == verdict["hint"] else hint
+
+
+def _advise_preempted(folder: RunFolder, verdict: StatusView) -> str | None:
     record = command_record.read(folder.root)
     if backend.read(folder).is_slurm_job_file:
         return "the job resumes by itself if Slurm requeues it; otherwise submit it again"
     # If another run has the same command, repeating that would not say which to resume. The hint names the job.
     if record is not None and record.has_twin:
-        return repeat_command(target.job, len(verdict["nodes"]))
+        return repeat_command(folder.job, len(verdict["nodes"]))
     return None

@@ -42,7 +42,8 @@ class _LockedOutError(NotAllowedError):
     """The first node answers, but accepts none of the tokens that this node can find."""
 
     def __init__(self, address: str, runs_dir: Path) -> None:
-        super().__init__(f"no token for the job at {address} in {runs_dir} or the environment", node_access.HINT)
+        why = f"no token for the job at {address} in {runs_dir} or the environment"
+        super().__init__(why, node_access.advise_on_token(runs_dir))
         self.address = address
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.client.lookup import is_supervised
+from zrun.core import split_runs
 from zrun.core.errors import UsageError
 from zrun.core.host import locks
 from zrun.core.host.shared_files import make_shared_folder
@@ -29,6 +30,7 @@ from zrun.launch.command_record import CommandRecord
 from zrun.launch.supervisor.start import LOCK_STAYS_S
 
 _POLL_S: Final = 0.25
+_OTHER_DIRECTORY: Final = "choose another checkpoint.dir"
 
 
 def leave_record(directory: Path, record: CommandRecord) -> None:
@@ -50,12 +52,14 @@ def remove_record(directory: Path) -> None:
 
 def adopt(directory: Path, *, job: str, name: str, runs_dir: Path, say: Callable[[str], None]) -> RunChoice | None:
     """Return the run `job` with a new run directory, or None unless `directory` has its checkpoints and no others."""
+    is_split = (in_project := split_runs.find_project_folder(runs_dir / job)) and directory.is_relative_to(in_project)
+    hint = "end that job first, or leave out --resume for another run" if is_split else _OTHER_DIRECTORY
     try:
         if not (attempts := _saving_attempts(directory, job, name)):
             return None
         if not holders.wait_for_release(RunFolder(runs_dir / job), str(directory)):
-            raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir")
-        _wait_until_unused(directory, job, say)
+            raise UsageError(f"{job} is still using {directory}", hint)
+        _wait_until_unused(directory, job, say, hint)
         # An attempt claims the directory before it saves, so the newest one may have no checkpoint.
         last_attempt = max([*claimed_by(directory), *attempts])
     except OSError:
@@ -63,6 +67,11 @@ def adopt(directory: Path, *, job: str, name: str, runs_dir: Path, say: Callable
 
     folder = runs.make_folder(runs_dir, name, job)
     text = f"{directory} holds the checkpoints of {job}; resuming it (--fresh starts over)"
+    if is_split:
+        text = (
+            f"{directory} holds the checkpoints of {job}, whose records are gone. A Session resumes from them, "
+            "without a check for edited files; Trainer and Lightning start over unless the script loads a checkpoint"
+        )
     return RunChoice(folder, text, earlier_attempts=last_attempt)
 
 
@@ -106,7 +115,7 @@ def _open_lock(directory: Path) -> int:
     return os.open(directory / CONTROL / holders.COMMAND_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
-def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) -> None:
+def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None], hint: str = _OTHER_DIRECTORY) -> None:
     """Raises UsageError if the run's previous command is still alive, in a place that cannot be seen from here."""
     import tenacity  # only now: few launches adopt a run, and all should start quickly
 
@@ -130,7 +139,7 @@ def _wait_until_unused(directory: Path, job: str, say: Callable[[str], None]) ->
         # Each live command holds the lock shared, so an exclusive lock succeeds only once all of them have gone.
         retrying(fcntl.flock, handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except tenacity.RetryError:
-        raise UsageError(f"{job} is still using {directory}", "choose another checkpoint.dir") from None
+        raise UsageError(f"{job} is still using {directory}", hint) from None
     except OSError:
         pass  # without locks, the checkpoints' fencing still stops the older writer
     finally:

@@ -115,7 +115,8 @@ def prepare_run(
         if observer.host is None and slurm_runs.own_task_number(spec) in ("", "0"):
             for warning in filter(None, (token_warning, describe_unsure_lease(folder, spec.checkpoint.dir))):
                 say(f"zrun: warning: {warning}")
-        if is_new and not origin.fresh and (notice := lost_runs.describe_left_checkpoints(folder, spec)):
+        is_explained = origin.fresh or (choice.message and origin.resume is None)
+        if is_new and not is_explained and (notice := lost_runs.describe_left_checkpoints(folder, spec)):
             say(f"zrun: {notice}")
         _print_notices(spec, folder, backend)
         check_plan(spec, folder, here=is_local)  # prints the warnings of `zrun plan`

@@ -12,7 +12,7 @@ import msgspec
 
 from zrun.cli.commands.running.torchrun_form import name_for
 from zrun.client.stored import read_spec
-from zrun.core import env
+from zrun.core import env, split_runs
 from zrun.core.errors import Exit
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ipc.command_folder import OUTCOME_FILE
@@ -48,11 +48,15 @@ def leave_resume_to_launches(command: Command) -> Command:
     if command.resume:
         # A launch's job is named after its command's job, with a suffix.
         name = read_spec(RunFolder(command.runs_dir / command.resume))["name"]
+        in_project = split_runs.find_project_folder(command.runs_dir / command.resume)
+        if not name and in_project is not None and in_project.is_dir():  # a split run whose directory is gone
+            name = command.resume.rpartition("-")[0]
         is_for_launch = spec.may_run_own_launcher and name.startswith(f"{spec.name}-")
     elif command.resume is not None and spec.once_per_node:
         earlier = runs.find_runs(command.runs_dir, spec.name)  # those of other nodes too
         # Its own job has something to resume if an earlier run has trained, or was started by this very command.
-        is_for_launch = not any(has_stepped(folder) or command.has_launched(folder) for folder in earlier)
+        has_own_run = any(has_stepped(folder) or command.has_launched(folder) for folder in earlier)
+        is_for_launch = not (has_own_run or command.find_lost_split_runs())
     else:
         return command
     return replace(command, resume=None, step=None, skip_batches=None) if is_for_launch else command

@@ -441,7 +441,7 @@ def launch_embedded(spec: JobSpec, origin: Origin, options: LaunchOptions) -> in
         # The record beside the checkpoints must not lead a later command to this finished run.
         command_record.withdraw(run.folder)
     if join_watch:
-        join_watch.raise_if_locked_out()
+        join_watch.raise_if_locked_out(origin.runs_dir)
     if slurm_record.is_stop_requested(run.folder):  # the batch script must not requeue the job
         return Exit.STOPPED if code == Exit.PREEMPTED else code
     return code_for_slurm(code, run.folder) if options.backend_name == "slurm" else code
