@@ -8,7 +8,6 @@ formats/script_saves/originals.py has the store.
 
 import os
 import stat
-import tempfile
 import threading
 import time
 from contextlib import suppress
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.guard import Guard
+from zrun.core.host.probe_files import stat_new_file
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.formats.script_saves import history, kept_files, originals
 from zrun.formats.script_saves.file_types import Kind
@@ -230,8 +230,8 @@ class OriginalKeeper:
         modified_at = path.lstat().st_mtime
         if modified_at <= self._started_at:
             return False
-        with tempfile.TemporaryFile(dir=path.parent) as file:  # the file server's clock may be ahead
-            return modified_at - max(0.0, os.fstat(file.fileno()).st_mtime - time.time()) > self._started_at
+        server_lead_s = max(0.0, stat_new_file(path.parent).st_mtime - time.time())  # its clock may be ahead
+        return modified_at - server_lead_s > self._started_at
 
     def _keep(self, store: Originals, path: Path, source: Path, *, is_unlinked: bool) -> None:
         status = source.lstat()
