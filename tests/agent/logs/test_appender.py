@@ -38,7 +38,7 @@ def replace(path):
     ("change", "expected"),
     [(Path.unlink, "2\n"), (replace, "x\n2\n"), (lambda path: os.truncate(path, 1), "1\n2\n")],
 )
-def test_a_file_that_was_changed_meanwhile_is_opened_anew(tmp_path, change, expected):
+def test_a_file_that_was_changed_meanwhile_is_reopened(tmp_path, change, expected):
     appender = Appender(path := tmp_path / "lines")
     appender.append_lines(b"1\n")
     change(path)

@@ -24,7 +24,7 @@ class Appender:
         return self._closer is not None
 
     def open(self) -> int:
-        """Return the file's size. Opens it anew if someone else has changed or deleted it. Raises OSError."""
+        """Return the file's size. Reopens it if someone else has changed or deleted it. Raises OSError."""
         if self.is_open:
             with suppress(OSError):
                 status = self._path.lstat()

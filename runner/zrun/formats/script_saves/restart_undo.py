@@ -1,7 +1,8 @@
 """Puts back the originals (see originals.py) once zrun has ended a restart for damage, or it has been stopped.
 
 Each node puts back the files of its own disks when its ranks have gone. The node whose ranks go last puts back those
-on shared storage. Nothing is destroyed: the version that does not end up in the script's folder goes to `preserved/`.
+on shared storage. An original that cannot return goes to `preserved/`. So does the restart's version of a file that is
+put back, unless it exceeds half the budget or cannot be kept.
 """
 
 import filecmp

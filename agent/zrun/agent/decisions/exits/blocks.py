@@ -9,7 +9,7 @@ saves. Otherwise the kill comes at the first of these:
 
 All nodes wait, also those without a block: a rank in a block may need their store, and NCCL ends a process whose peer
 is gone. After Ctrl-C, a save likewise extends the grace period of the script's handler. With `Ending.spares_work`,
-that period also begins anew whenever the script works or prints.
+that period also restarts whenever the script works or prints.
 """
 
 import math
