@@ -5,9 +5,17 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from tests.programs.network import loopback_namespace
 from tests.support import build_cache
 
 REQUIREMENTS = Path(__file__).with_name("requirements")
+
+
+@pytest.fixture
+def offline():
+    """The words that go before a command so that it has no network but loopback, as for `Job.inside`."""
+    with loopback_namespace() as inside:
+        yield inside
 
 
 @pytest.fixture(scope="session")

@@ -15,20 +15,20 @@ CLASSES = {"kill": "crash", "hang": "hang"}
 
 
 @pytest.mark.parametrize("name", TOOLS)
-def test_a_tool_resumes_as_promised(tmp_path, program_packages, name):
+def test_a_tool_resumes_as_promised(tmp_path, program_packages, offline, name):
     tool = TOOLS[name]
     packages = [program_packages(tool.packages)]
     if tool.needs_torchvision:  # which does not load in a CPU build
         packages.append(build.packages(build.NEWEST))
-    env = prepare(tmp_path, tool, packages)
+    env = prepare(tmp_path, tool, packages, offline)
 
     reference = None
     if tool.is_repeatable:
-        with Trial(tmp_path / "reference", tool, env, ()) as reference:
+        with Trial(tmp_path / "reference", tool, env, (), offline) as reference:
             assert reference.run() == 0
             assert len({tuple(one) for one in reference.weights[1, 0].values()}) == tool.steps
 
-    with Trial(tmp_path / "job", tool, env, tool.faults) as trial:
+    with Trial(tmp_path / "job", tool, env, tool.faults, offline) as trial:
         assert trial.run(BIN / "zrun", *tool.options) == 105
         assert trial.run(BIN / "zrun", *tool.options) == 0
         assert trial.job.processes() == []

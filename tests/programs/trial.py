@@ -7,8 +7,8 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
-import uuid
 from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,7 +24,7 @@ PREEMPTED = 105
 SIGNALS = {"kill": signal.SIGKILL, "hang": signal.SIGSTOP}
 
 
-def prepare(top, tool, packages):
+def prepare(top, tool, packages, offline):
     """Write the tool's commands and inputs into `top`, and return a user's environment."""
     (top / "bin").mkdir()
     for script in packages[0].glob("bin/*"):  # the cache may come from another clone's interpreter
@@ -47,7 +47,7 @@ def prepare(top, tool, packages):
     }
     env |= {name: value.format(top=top) for name, value in tool.env.items()}
     if tool.inputs:
-        subprocess.run([sys.executable, HERE / "inputs" / tool.inputs], cwd=top, env=env, check=True)
+        subprocess.run([*offline, sys.executable, HERE / "inputs" / tool.inputs], cwd=top, env=env, check=True)
     return env
 
 
@@ -67,9 +67,10 @@ class Trial:
     step that had left the same. Optimizers that update in turn make one step, which begins with the first of them.
     """
 
-    def __init__(self, folder, tool, env, faults):
+    def __init__(self, folder, tool, env, faults, offline):
         folder.mkdir()
-        self.job = Job(folder, env | {"TOOL_TRIAL": uuid.uuid4().hex})
+        self._socket = Path(tempfile.mkdtemp(), "socket")  # a path crosses network namespaces, but must be short
+        self.job = Job(folder, env | {"TOOL_TRIAL": str(self._socket)}, inside=offline)
         self.words = tool.command.format(bin=folder.parent / "bin", port=free_ports(1)[0]).split()
         self.faults = []
         self.promises = {}
@@ -89,6 +90,7 @@ class Trial:
 
     def __exit__(self, _kind, error, _trace):
         self.job.end()
+        shutil.rmtree(self._socket.parent)
         if error is not None:
             error.add_note("\n".join([str(self.job.folder), *self.console.splitlines()[-80:]]))
 
@@ -96,12 +98,14 @@ class Trial:
         """Type the command, serve its ranks until it ends, and return its status."""
         job = self.job
         log = job.folder / f"launch-{len(job.launches) + 1}.out"
+        command = [*job.inside, *in_front, *self.words]
+        self._socket.unlink(missing_ok=True)
         with socket.socket(socket.AF_UNIX) as server, log.open("w") as out:
-            server.bind(f"\0{job.env['TOOL_TRIAL']}")
+            server.bind(str(self._socket))
             server.listen()
             server.settimeout(0.2)
             options = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out, "start_new_session": True}
-            job.launches.append(subprocess.Popen([*in_front, *self.words], cwd=job.folder, env=job.env, **options))
+            job.launches.append(subprocess.Popen(command, cwd=job.folder, env=job.env, **options))
             deadline = time.monotonic() + WITHIN_S
             while job.launches[-1].poll() is None:
                 assert time.monotonic() < deadline, "the command did not end"

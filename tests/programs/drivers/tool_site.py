@@ -21,7 +21,7 @@ def report(moment, weights):
         "weights": hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in weights)).hexdigest(),
     }
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(f"\0{os.environ['TOOL_TRIAL']}")
+        connection.connect(os.environ["TOOL_TRIAL"])
         connection.sendall(json.dumps(facts).encode() + b"\n")
         connection.recv(1)
 
