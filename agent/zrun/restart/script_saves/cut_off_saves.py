@@ -50,6 +50,7 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
     """
     # A folder such as checkpoint-200 moves as a whole, as the script may choose it by its number even if it is empty.
     folders = [folder for folder in save.created_folders if re.search(r"\d", folder.name) and _belongs_to(folder, save)]
+    folders = [folder for folder in folders if not _is_shared_parent(folder, folders, save)]
     other_files = [
         path for path in save.files if path in save.created_paths and not any(map(path.is_relative_to, folders))
     ]
@@ -64,6 +65,15 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
             with contextlib.suppress(OSError):
                 moved.append(kept_files.keep(path, places, moves.move))
     return moved
+
+
+def _is_shared_parent(folder: Path, numbered_folders: Sequence[Path], save: Save) -> bool:
+    """Whether it lies above the save's own folder and has another folder too, as a date has the runs of other jobs."""
+    if not any(folder in other.parents for other in numbered_folders):
+        return False
+    with contextlib.suppress(OSError):  # another rank has moved it
+        return any(path.is_dir() and path not in save.created_folders for path in folder.iterdir())
+    return False
 
 
 def _belongs_to(folder: Path, save: Save) -> bool:
