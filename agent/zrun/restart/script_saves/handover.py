@@ -58,8 +58,12 @@ class Handover:
         """zrun is going to restore the script's loop, so its set-up must run as in the first attempt."""
         self.has_lost_checkpoint = False
         """A fault has destroyed the only checkpoint, so the script is right to start over."""
+        self.cut_off_files: set[Path] = set()
+        """The files of a cut-off save, which zrun has moved out of the script's sight."""
 
         self.option: Option | None = None
+        self.is_option_known = False
+        """An integration fills in the option, so zrun does not search the script's parser for one."""
         self.suggested_restart_args = ""
         """What `restart.args` might be, if the script's options tell."""
         self.trial = OptionTrial(rank, ledger, entries)
@@ -118,17 +122,25 @@ class Handover:
             return
 
         save = self.earlier_saves[-1]
-        defect = cut_off_saves.find_defect(save, self.earlier_saves)
-        if not defect:
-            return
+        if defect := cut_off_saves.find_defect(save, self.earlier_saves):
+            # If the save has a complete checkpoint, and only further files were cut off, that checkpoint stays.
+            self._set_aside(cut_off_saves.without_whole_checkpoint(save, self.earlier_saves), defect)
 
+    def set_aside_last_save(self, defect: str) -> None:
+        """Move the last save out of the script's sight, because an integration knows that it was cut off."""
+        if not self._is_left_to_others():
+            self._set_aside(self.earlier_saves[-1], defect)
+            if self.newest is not None and not Path(self.newest.path).exists():
+                del self.newest  # that save had been cached
+
+    def _set_aside(self, cut_off_part: saves.Save, defect: str) -> None:
+        save = self.earlier_saves[-1]
         # Leave the save alone unless all nodes share its folder: a file that seems missing may be on another node.
         first_path = min(save.created_paths, default=None)  # a folder sorts before its files
         if not self.is_shared(save.id.attempt, first_path):
             return
 
-        # If the save has a complete checkpoint, and only further files were cut off, that checkpoint stays.
-        cut_off_part = cut_off_saves.without_whole_checkpoint(save, self.earlier_saves)
+        self.cut_off_files.update(cut_off_part.files)
         if moved := cut_off_saves.set_aside(cut_off_part, self.backup_dir):
             self._rank.warn(
                 f"the save after step {save.id.step} was cut off and {defect}. It is now in {moved[0].parent}"

@@ -57,7 +57,7 @@ class _Filler:
     def parse(self, original: Callable[..., Any], parser: Any, words: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Stand in for argparse's `_parse_known_args`: parse as always, and then fill in the option if that is due."""
         command_line = list(words)
-        if not self._is_scripts_parser(command_line):
+        if self._handover.is_option_known or not self._is_scripts_parser(command_line):
             return original(parser, words, *args, **kwargs)
 
         self._depth += 1

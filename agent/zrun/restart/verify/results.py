@@ -94,7 +94,7 @@ class FoundRisk(NamedTuple):
         hint = self.hint or hint_for(self.risk)
         # In a plain loop, zrun sees only the optimizers' steps, and cannot save. The hint then suggests a Session.
         is_plain_loop = training_of(rank).source is StepSource.OPTIMIZERS and not rank.has_flag(Flag.STOPS_AT_STEP)
-        if self.risk in _OF_OWN_RESUME and is_plain_loop:
+        if self.risk in _OF_OWN_RESUME and is_plain_loop and not training_of(rank).protection_reporter.is_library_loop:
             hint = f"{hint.rstrip('.')}. {SESSION_ADVICE}"
         rank.report_risk(self.risk.value, self.what, hint)
 

@@ -40,6 +40,8 @@ class ProtectionReporter:
         """Called with the number of each such pass."""
         self.has_save_to_pass = False
         """The script has saved before any step, and a restart would get `restart.args` for that save."""
+        self.is_library_loop = False
+        """zrun follows the loop as a plain one, but it is a library's, to which the user cannot add a Session."""
         self.has_split_stream = False
         """The data is a stream that continues at the right sample only with the same number of ranks."""
         self.global_batches: list[int] = []
@@ -84,8 +86,10 @@ class ProtectionReporter:
         saver = ""
         if savers:
             saver = "zrun" if savers[0].saves_state else "program"
+        if loop == "plain" and self.is_library_loop and not savers:
+            loop = "framework"
         # This process was started by the script, or is the script and has formed a group with other processes.
-        if loop == "plain" and (self._rank.is_spawned_worker or self._rank.has_own_peers):
+        elif loop == "plain" and (self._rank.is_spawned_worker or self._rank.has_own_peers):
             loop = "spawned"
         elif loop == "plain" and _is_in_generator():
             loop = "generator"

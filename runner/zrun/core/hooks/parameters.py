@@ -68,6 +68,7 @@ _BY_MODULE: Final = {
         "get_checkpoint_tracker_filename": "checkpoints_path, ...",
         "_async_delete_checkpoint_impl": "_, _, ...",
     },
+    "lerobot.configs.parser": {"parse_plugin_args": "_, _"},
     "aiohttp": {"ClientConnectorError.__init__": "_, connection_key, ..."},
     "wandb": {"Config._sanitize": "_, key, val, allow_val_change"},
 }

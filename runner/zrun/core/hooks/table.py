@@ -30,6 +30,7 @@ SUPPORTED: Final = {
     "deepspeed": ("0.18.4", "0.20"),
     "torchtitan": ("0.4", "0.4"),
     "megatron": ("0.19", "0.19"),
+    "lerobot": ("0.4", "0.4"),
     "wandb": ("0.32", "0.32"),
     "mlflow": ("3.0", "3.19"),
     "aiohttp": ("3.9", "3.14"),
@@ -1018,6 +1019,15 @@ _LIBRARIES: Final = (
         installer="watch.errors.failed_requests:install",
         without="an outage that fsspec reports as a missing file counts as a crash",
         hooks=_hooks("ClientResponse.release ClientConnectorError.__init__", "Notes that a server has failed fsspec"),
+    ),
+    Feature(
+        "lerobot",
+        modules=("lerobot.configs.parser",),
+        installer="integrations.lerobot:install",
+        without="a restart of `lerobot-train` resumes only with `restart.args`",
+        hooks=(Hook("parse_plugin_args", "After a restart, puts the job's checkpoint on the command line"),),
+        needs=("checkpoint-tracking",),
+        layer=Layer.RESTART,
     ),
     Feature(
         "wandb",

@@ -112,7 +112,9 @@ class FailureExaminer:
         folders_in_error: frozenset[Path] = frozenset()
         likely_outputs: frozenset[Path] = frozenset()
         with suppress(OSError):  # a folder that cannot be checked is not moved
-            own_folders = OwnFolders(self._entries, first_start.created_paths(self._ledger))
+            own_folders = OwnFolders(
+                self._entries, first_start.created_paths(self._ledger), self._handover.cut_off_files
+            )
             folders_in_error = own_folders.named_by(" ".join(map(summary_of, errors)))
             # If a rename has not helped, another is tried only for a folder that the error names. So make no guess.
             if is_aside:

@@ -29,14 +29,19 @@ class OwnFolders:
     folder, the ledger must know every folder in it too. All methods may raise OSError.
     """
 
-    def __init__(self, entries: Sequence[Entry], created_before_job: frozenset[Path] = frozenset()) -> None:
+    def __init__(
+        self,
+        entries: Sequence[Entry],
+        created_before_job: frozenset[Path] = frozenset(),
+        moved_by_zrun: Iterable[Path] = (),
+    ) -> None:
         """Collect the job's paths from the ledger's `entries`.
 
         Under srun, the script runs for a while before its tasks become a job. `created_before_job` has the folders and
         files that it has created in that time. Such a file is treated like a folder.
         """
         self._created_before_job = created_before_job
-        self._saved = set(history.existing_saved_files(entries))
+        self._saved = set(history.existing_saved_files(entries)).difference(moved_by_zrun)
         """The files of the script's saves that should still exist."""
         self._framework_saves = _paths(entries, "saved", "saving", "extra-save")
         """The folders of a framework's finished, begun and extra saves. All that is in them is the job's own."""
