@@ -201,7 +201,6 @@ TOOLS = {
         packages="lerobot",
         shown="accelerate launch $(which lerobot-train) …",
         command=LEROBOT,
-        options=("--restart-args=--resume=true --config_path={dir}/pretrained_model/train_config.json",),
         steps=60,
         faults=BETWEEN_TENS,
         source="script",
