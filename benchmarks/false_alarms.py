@@ -100,7 +100,7 @@ class Case:
         verdict = json.loads((run_dir / "verdict.json").read_text())
         events = [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]
         suspicions = tuple(event["headline"] for event in events if event.get("decision") == "incident-opened")
-        shown = (self.folder / "console").read_text().count(" suspected: ")
+        shown = (self.folder / "console").read_text().count(" suspected hang: ")
         return Seen(verdict["state"], len(verdict["attempts"]), suspicions, shown, time.monotonic() - self.began)
 
 

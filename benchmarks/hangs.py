@@ -45,7 +45,7 @@ def measure(case: str, folder: Path) -> str:
         while job.poll() is None and not (mark.exists() and mark.read_text()):
             time.sleep(0.2)
         offset = len(console.read_text())
-        named_at = wait_for_line(offset, "suspected: ", "RECOVERING", "FAILED")
+        named_at = wait_for_line(offset, "suspected hang: ", "RECOVERING", "FAILED")
         began_at = float(mark.read_text().split()[0])
         result = f"named after {named_at - began_at:.0f} s"
 

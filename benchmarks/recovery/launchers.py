@@ -135,7 +135,7 @@ def commands(name: str, job: str, limit_s: float) -> list[Command]:
 
 def named_ranks(line: str, ranks_by_pid: dict[int, int]) -> list[int] | None:
     """Return the ranks that a launcher blames in this line of its output, or None if the line reports no fault."""
-    if found := re.search(r"^zrun: \S+ (?:RECOVERING|suspected): (.*)", line):
+    if found := re.search(r"^zrun: \S+ (?:RECOVERING|suspected hang): (.*)", line):
         return sorted({int(rank) for rank in re.findall(r"\brank (\d+)", found[1])})
     # torch's elastic agent, on which all peers build
     if found := re.search(r"failed \(exitcode: -?\d+\) local_rank: \d+ \(pid: (\d+)\)", line):

@@ -146,7 +146,7 @@ def test_the_printed_url_opens_the_job_with_its_incident_and_settings(site, open
     expect(page.locator(".state.large")).to_have_text("STOPPED")
     expect(page.locator(".link")).to_have_text("read-only")
     page.locator(".incident-list a").click()
-    expect(page.get_by_role("heading", name="rank 1: killed by SIGKILL")).to_be_visible()
+    expect(page.get_by_role("heading", name="rank 1 was killed by SIGKILL")).to_be_visible()
     page.get_by_role("link", name="Settings").click()
     expect(page.locator(".settings code")).to_have_text(COMMAND)
     expect(page.locator(".settings pre")).to_contain_text("nproc_per_node: 2")

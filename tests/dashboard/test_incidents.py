@@ -46,10 +46,10 @@ def test_a_hang_shows_its_line_and_one_collective_and_then_its_cost(tmp_path, op
             0: {**still, "flags": STALLED | RowFlag.IN_COLLECTIVE, "coll_op": "all_reduce", "collectives_entered": 219},
             1: {**still, "flags": STALLED, "coll_op": "all_reduce", "collectives_entered": 218},
         }
-        expect(page.locator(".cause")).to_contain_text("at train.py:12")
-        expect(page.locator(".cause h2")).to_contain_text("all_reduce #166")
+        expect(page.locator(".cause h2")).to_have_text("rank 1 stalled at train.py:12")
+        expect(page.locator(".cause .where")).to_contain_text("waiting: rank 0, in all_reduce #166")
         expect(page.locator(".reason")).to_contain_text("watchdog.patience")
-        expect(page.locator(".stall")).to_contain_text("idle. Unless it goes on, zrun ends the attempt at")
+        expect(page.locator(".stall")).to_contain_text("Unless it goes on, zrun restarts the job at")
         rows = page.locator(".rank-table tbody tr")
         expect(rows.nth(0)).to_contain_text("all_reduce #166")
         expect(rows.nth(1)).to_contain_text("hung")

@@ -41,8 +41,8 @@ def test_an_outcome_counts_only_what_follows_its_fault():
 @pytest.mark.parametrize(
     ("line", "ranks"),
     [
-        ("zrun: 12:16:46 RECOVERING: rank 1: killed by SIGKILL (step 65)", [1]),
-        ("zrun: 11:38:27 suspected: 1 of 2 ranks in all_reduce #309; rank 1 missing (phase step, step 300)", [1]),
+        ("zrun: 12:16:46 RECOVERING: rank 1 was killed by SIGKILL", [1]),
+        ("zrun: 11:38:27 suspected hang: rank 1 stalled in its data loader at faulty.py:40", [1]),
         ("zrun: 12:17:04 RUNNING: attempt 2 resumed at step 32 from memory, verified", None),
     ],
 )

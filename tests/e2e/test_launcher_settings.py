@@ -78,7 +78,7 @@ def test_an_unknown_option_is_named_and_its_launch_is_taken_over(folder):
     folder.write("train.py", (folder.folder / "train.py").read_text() + "print('done')")
     words = ["--used-option", "5", "--prefix", "<${rank}>", "--tee", "3", "--nproc-per-node", "2", "train.py"]
     output = folder.ends("torchrun", *words)
-    assert "rank 1: killed by SIGKILL" in output
+    assert "rank 1 was killed by SIGKILL" in output
     assert "<1>done" in output
     (warning,) = [line for line in output.splitlines() if "zrun: warning" in line]
     assert "torchrun's used_option," in warning
@@ -94,7 +94,7 @@ def test_a_refused_launch_is_reported_once_and_runs_unwatched(folder):
 def test_only_torchrun_reads_its_variables(folder):
     folder.write("elastic.py", ELASTIC)
     folder.write("run.sh", "PET_MODULE=1 python elastic.py")
-    assert "rank 1: killed by SIGKILL" in folder.ends("bash", "run.sh")
+    assert "rank 1 was killed by SIGKILL" in folder.ends("bash", "run.sh")
 
 
 WORKERS = """

@@ -73,8 +73,8 @@ def test_kills_of_both_ranks_and_a_preemption_end_with_the_bare_weights(folder, 
     folder.until("the stop request", lambda: "preempt" in folder.output(), 60)
     (folder.folder / "hold").unlink()
     assert folder.finish() == 105
-    assert "rank 1: killed by SIGKILL" in folder.output()
-    assert "rank 0: killed by SIGKILL" in folder.output()
+    assert "rank 1 was killed by SIGKILL" in folder.output()
+    assert "rank 0 was killed by SIGKILL" in folder.output()
     assert folder.stages == []
     folder.ends(*words)
     assert [folder.seen(0), folder.seen(1)] == bare
@@ -99,7 +99,7 @@ def test_a_hung_added_rank_is_named_and_restarted(folder):
     folder.write("fit.py", SCRIPT.replace("os.kill(os.getpid(), 9)", "time.sleep(1000)"))
     folder.write("kill-1", "")
     output = folder.ends("--set", "watchdog.patience=2s", "--set", "watchdog.step=4s", "python", "fit.py", "trainer")
-    assert "survived  rank 1 hung" in output
+    assert "survived  rank 1 stalled" in output
     assert "attempt 2 resumed" in output
 
 

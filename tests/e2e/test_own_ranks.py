@@ -71,7 +71,7 @@ def test_a_killed_rank_is_a_fault_and_the_script_resumes(folder, bare_weights, h
     os.kill(pid, signal.SIGKILL)
     assert folder.finish() == 0
     output = folder.output()
-    assert "rank 1: killed by SIGKILL" in output
+    assert "rank 1 was killed by SIGKILL" in output
     assert "zrun: warning" not in output
     assert "resume risk" not in output
     assert "--capture-loop" not in output
@@ -146,7 +146,7 @@ def test_a_drivers_printed_steps_count_while_its_group_is_idle(folder):
 def test_the_error_that_fails_the_script_is_that_of_its_rank(folder):
     start(folder, "torch:2:raise", options=("--max-restarts", "0"))
     assert folder.finish() != 0
-    assert "rank 1: ValueError" in folder.output()
+    assert "rank 1 raised ValueError" in folder.output()
 
 
 @pytest.mark.parametrize(("whom", "status"), [("ctrl-c", -signal.SIGINT), ("zrun", 105), ("all", 105)])
@@ -276,7 +276,7 @@ def test_a_framework_in_spawned_workers_ends_with_the_bare_weights_after_a_kill(
     os.kill(pid, signal.SIGKILL)
     assert folder.finish(300) == 0
     assert (folder.folder / "weights").read_text() == (bare / "weights").read_text()
-    assert "rank 1: killed by SIGKILL" in folder.output()
+    assert "rank 1 was killed by SIGKILL" in folder.output()
     assert "zrun: warning" not in folder.output()
     assert "resume risk" not in folder.output()
     assert [attempt["resumed_step"] for attempt in verdict(folder)["attempts"]][1:] == [8]

@@ -45,7 +45,7 @@ def the_dashboard_names_the_rank_that_raised(job):
         page.goto(f"{address}/login#token={token}")
         page.wait_for_url(f"{address}/")
         page.goto(f"{address}/#/{job.run_dir.name}/incidents/1")
-        expect(page.locator(".cause h2")).to_contain_text("rank 1: KeyError", timeout=60_000)
+        expect(page.locator(".cause h2")).to_contain_text("rank 1 raised KeyError", timeout=60_000)
         expect(page.get_by_label("Where it happened")).to_contain_text("with_fault.py")
         browser.close()
 

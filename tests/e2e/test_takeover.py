@@ -118,7 +118,7 @@ except ChildFailedError:
     output = folder.ends("tool", status=9)
     assert folder.stages == ["begins"]
     assert folder.seen(1)["argv"] == ["--lr", "3"]
-    assert "rank 1: killed by SIGKILL" in output
+    assert "rank 1 was killed by SIGKILL" in output
     assert "warning" not in output
 
 
@@ -205,7 +205,7 @@ def test_a_launcher_below_a_shell_script_is_left_alone_only_by_name(folder, name
 
 
 def test_python_without_a_launcher_is_a_watched_rank_in_the_users_environment(folder):
-    assert "rank 0: killed by SIGKILL" in folder.ends("python", "train.py")
+    assert "rank 0 was killed by SIGKILL" in folder.ends("python", "train.py")
     assert not folder.seen("none")["env"].keys() & {"RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_PORT"}
 
 
@@ -311,7 +311,7 @@ def test_accelerate_lets_its_single_process_finish_a_save(folder, launcher, numb
 def test_fabric_gets_the_ranks_that_it_asks_for(folder):
     fails_once = FAILS_ONCE.replace('"RANK"', '"LOCAL_RANK"')  # Fabric's launcher sets no RANK
     folder.write("fit.py", f"import lightning\nlightning.Fabric(accelerator='cpu', devices=2).launch()\n{fails_once}")
-    assert "rank 1: killed by SIGKILL" in folder.ends("python", "fit.py", "x")
+    assert "rank 1 was killed by SIGKILL" in folder.ends("python", "fit.py", "x")
     assert (folder.seen(1)["argv"], folder.seen(1)["env"]["WORLD_SIZE"]) == (["x"], "2")
 
 

@@ -215,7 +215,7 @@ def test_the_dashboard_shows_the_cause_and_the_last_lines_of_each_failed_rank(ma
         page.goto(f"{address}/login#token={token}")
         page.wait_for_url(f"{address}/")
         page.goto(f"{address}/#/{job.run_dir.name}/incidents/1")
-        expect(page.locator(".cause h2")).to_contain_text("rank 1: ValueError: sample 17 is broken")
+        expect(page.locator(".cause h2")).to_contain_text("rank 1 raised ValueError: sample 17 is broken")
         expect(page.get_by_label("Where it happened")).to_contain_text("raise ValueError")
         for evidence in ("Tracebacks", "Last log lines"):
             part = page.locator("section", has=page.get_by_role("heading", name=evidence))

@@ -79,8 +79,8 @@ def test_the_unedited_trainer_script_survives_a_kill_and_a_hang(tmp_path: Path) 
     )
     assert done.returncode == 0, done.stderr
     assert "a fault now would make the job resume from zrun's snapshot" in done.stderr
-    assert "rank 1: killed by SIGKILL" in done.stderr
-    assert "rank 0 stopped by a signal" in done.stderr
+    assert "rank 1 was killed by SIGKILL" in done.stderr
+    assert "rank 0 was stopped by a signal" in done.stderr
     assert re.findall(r"attempt (\d) resumed at step [1-9]\d* from memory", done.stderr) == ["2", "3"]
     assert "resuming from" not in done.stderr, "each resume is reported once"
     assert done.stdout.endswith("The weights of both runs are identical.\n")

@@ -73,6 +73,6 @@ def test_the_job_finishes_in_its_first_attempt(folder, null_gpu_env, backend):
     folder.env |= null_gpu_env(compute=True)
     folder.type("--nproc-per-node", "2", "train.py", backend)
     assert folder.finish(300) == 0, folder.output()
-    assert "rank 0 missing" in folder.output()
+    assert "suspected hang: rank 0 " in folder.output()
     assert "RECOVERING" not in folder.output()
     assert (folder.folder / "saved" / ".metadata").exists()

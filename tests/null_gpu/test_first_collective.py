@@ -29,10 +29,12 @@ def test_the_console_suggests_checks_of_the_links_and_a_stop_keeps_the_stall(fol
     folder.write("train.py", UNCONNECTED)
     folder.env |= null_gpu_env(compute=True)
     folder.type("--nproc-per-node", "2", "train.py")
-    [line, *_] = folder.until("a named stall", lambda: re.findall(r"suspected: .*\n", folder.output()), 200)
-    assert re.search(r"train.py:\d.*the ranks have not connected.*NCCL_P2P_DISABLE=1", line)
+    [line, *_] = folder.until(
+        "a named stall", lambda: re.findall(r"suspected hang: .*\n(?:  .*\n)+", folder.output()), 200
+    )
+    assert re.search(r"(?s)the ranks have not connected.*train.py:\d.*NCCL_P2P_DISABLE=1", line)
 
     subprocess.run([*ZRUN, "stop", "--now"], cwd=folder.folder, env=folder.env, check=True)
     folder.finish(200)
-    assert re.search(r"stalled +suspected hang .*all 2 ranks", folder.output())
+    assert re.search(r"stalled +suspected hang: .*ranks 0-1 stalled", folder.output())
     assert "raise" not in folder.output().partition("STOPPED")[2]

@@ -162,7 +162,7 @@ IN_PLACE = [
     *(
         Case(f"in-place-wait-for-{what}", in_place(f"--nproc-per-node 2 waits.py {waits}"), "final/.metadata",
              check=checks.said(notice), warns=notice, random_files=("final/.metadata",))
-        for what, waits, notice in [("a-lock", "65 0", "zrun ends the attempt at"), ("the-last-save", "0 70", "zrun ends it after 600 s")]
+        for what, waits, notice in [("a-lock", "65 0", "zrun restarts the job at"), ("the-last-save", "0 70", "zrun ends it after 600 s")]
     ),
 ]
 
@@ -239,7 +239,7 @@ def test_case(sides, case, request):
     assert case.jobs in (None, len(zrun.verdicts()))
     if {allowed.RESTART, allowed.FAILURE}.isdisjoint(case.differences):
         incidents = [incident for verdict in zrun.verdicts() for incident in verdict["incidents"]]
-        expects_pause = case.warns and re.search(f"suspected: .*(?:{case.warns})", said)
+        expects_pause = case.warns and re.search(rf"suspected hang: .*(?:\n  .*)*(?:{case.warns})", said)
         suspected = [one for one in incidents if one["suspicion"] and not one["decision"]] if expects_pause else []
         assert [one for one in incidents if one["class"] != "exit" and one not in suspected] == []
     if case.check:

@@ -7,7 +7,8 @@ import sys
 def say(text: str) -> None:
     """Print a message to stderr. Ignores write errors, which must not stop us from following a job."""
     try:
-        print(text, file=sys.stderr, flush=True)
+        # With its line end, the text takes one write, which no other process's output can split.
+        print(f"{text}\n", end="", file=sys.stderr, flush=True)
     except BrokenPipeError:
         silence_broken()
     except OSError:

@@ -325,6 +325,10 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The library function below `where` and each of `side_lines`, by rank."""
     paths: list[RankPath] = []
     """The groups of ranks, if they have taken different paths."""
+    waiters: list[int] | None = None
+    """The ranks that wait for the suspects, in `collective` if there is one. Releases up to 0.9.0 have stored none."""
+    stages: list[int] = []
+    """The pipeline stages of the first suspect."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):

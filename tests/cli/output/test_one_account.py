@@ -49,6 +49,7 @@ from zrun.decisions.views.status import job_view
 from zrun.spec.job import Restart, Torchrun
 
 OOM = "CUDA out of memory. Tried to allocate 2.00 GiB. " + "Of the allocated memory much is reserved. " * 12
+STOPPED = "rank 1 stopped by a signal (phase step, step 61)"
 REFUSED = "zrun does not resume this loop: main.noise differs"
 HOST_OOM = "DefaultCPUAllocator: can't allocate memory: you tried to allocate 8 GB. " + "Error code 12. " * 30
 
@@ -72,7 +73,9 @@ def lose_node_twice(play):
 
 
 def hang(play):
-    return all_report(play.given(suspects(1, provable=True), After(4)), "idle").given(After(10))
+    return all_report(
+        play.given(structs.replace(suspects(1, provable=True), roll_call=STOPPED), After(4)), "idle"
+    ).given(After(10))
 
 
 def preempt(play):
@@ -82,7 +85,7 @@ def preempt(play):
 
 FAULTS = {
     FaultClass.CRASH: ("killed by SIGKILL", lambda: fail(with_spares(), killed(1))),
-    FaultClass.HANG: ("in all_reduce", lambda: hang(with_spares())),
+    FaultClass.HANG: ("stopped by a signal", lambda: hang(with_spares())),
     FaultClass.NODE: ("lost contact with b", lambda: lose_node(with_spares())),
     FaultClass.MEMBERSHIP: ("lost contact with b", lambda: lose_node_twice(with_spares(""))),
     FaultClass.PREEMPTION: ("b leaves within 30 s", lambda: preempt(with_spares())),
@@ -137,7 +140,7 @@ def test_a_live_hang_has_one_rank_line_and_collective_everywhere(capsys):
     views = render(play, capsys, rows, {0: [GroupPosition(0, 166, "all_reduce", 4, is_inside_collective=True)]})
     for name in ("console", "status", "incidents", "top", "dashboard", "webhook", "events"):
         assert "train.py:12" in views[name], name
-        assert "all_reduce #166" in views[name], name
+        assert "all_reduce #166" in views[name] or name == "incidents", name  # that list has one line for each
         assert "#219" not in views[name], name
     for name in ("status", "top"):
         assert "ETA" not in views[name]
@@ -287,7 +290,7 @@ def test_a_rank_that_has_finished_is_neither_a_cause_nor_a_result_of_another_ran
 @pytest.mark.parametrize("spec", [{"observe": True}, {"restart": Restart(policy="never")}])
 def test_a_job_that_will_not_restart_is_not_called_recovering(spec, capsys):
     views = render(fails(running(spec_of(**spec)), 1, killed(1)), capsys)
-    assert "STOPPING: rank 1: killed by SIGKILL" in views["console"]
+    assert "STOPPING: rank 1 was killed by SIGKILL" in views["console"]
     assert "RECOVERING" not in views["console"] + views["events"]
 
 
@@ -330,7 +333,7 @@ def test_a_line_that_was_held_back_has_the_time_at_which_its_stage_began(stage, 
         viewer._show(decode_status(status), now)
         lines = capsys.readouterr().err.splitlines()
         assert bool(lines) == bool(now)
-    assert {line.split(": ")[1] for line in lines} == {f"12:00:00 {stage}"}
+    assert {line.split(": ")[1] for line in lines if line.startswith("zrun: ")} == {f"12:00:00 {stage}"}
 
 
 @pytest.mark.parametrize("max_restarts", [0, 5])
@@ -345,7 +348,7 @@ def test_a_cause_is_printed_once_if_a_second_rank_fails_before_the_first_poll(ma
 def test_a_hang_is_printed_once_although_its_source_line_comes_later(capsys):
     play = running().given(verified(1, 60), structs.replace(suspects(1, provable=True), where=None), After(4))
     fails(play, 1, Failure(1, "a", FailureKind.HUNG, 1.0, where="train.py:12"), step=60)
-    assert render(play, capsys)["console"].count("RECOVERING: 1 of 2") == 1
+    assert render(play, capsys)["console"].count("RECOVERING: rank 1 was stopped") == 1
 
 
 def test_a_hang_says_how_long_it_lasted_and_not_only_when_it_was_noticed(capsys):
@@ -400,7 +403,10 @@ def test_a_stall_is_called_a_pause_only_if_the_ranks_went_on(then, unresolved, c
     assert play.job.has_ended
     views = render(play, capsys)
     for name in ("status", "incidents", "verdict"):
-        assert ("suspected hang of rank 1" in views[name], "pause" in views[name]) == (unresolved, not unresolved), name
+        assert ("suspected hang: rank 1 stalled" in views[name], "pause" in views[name]) == (
+            unresolved,
+            not unresolved,
+        ), name
 
 
 @pytest.mark.parametrize("fails_too", [False, True])

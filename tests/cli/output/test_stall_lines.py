@@ -36,7 +36,10 @@ def status_of(job, rows=()):
 
 @pytest.mark.parametrize(
     ("kind", "words", "ends_in_s"),
-    [("idle", "suspected: .*rank 1 missing .*train.py:7.*; it is idle", 546), ("busy", r"rank 1 is busy .*py:7", 1746)],
+    [
+        ("idle", "suspected hang: rank 1 stalled at train.py:7 at phase save", 546),
+        ("busy", "rank 1 is busy at train.py:7", 1746),
+    ],
 )
 def test_the_console_and_the_status_give_the_same_deadline(capsys, kind, words, ends_in_s):
     job = stalled(kind)
@@ -46,7 +49,7 @@ def test_the_console_and_the_status_give_the_same_deadline(capsys, kind, words, 
     for _ in range(2):
         viewer._show(status, job.play.now)
     console = " ".join(capsys.readouterr().err.split())
-    [deadline] = re.findall(r"zrun ends the attempt at \d\d:\d\d:\d\d", console)
+    [deadline] = re.findall(r"zrun restarts the job at \d\d:\d\d:\d\d", console)
     assert re.search(words, console)
     assert (f"`zrun restart {job.job.job}`" in console) == (kind == "idle")
     assert deadline in "\n".join(describe_status(status))
@@ -63,7 +66,7 @@ def test_a_job_that_is_stopped_during_a_stall_has_it_in_its_verdict():
     job.play.given(asks("stop"), After(1.0), heard("a", "idle", 1), After(600.0))
     verdict = "\n".join(format_verdict(decode_status(as_json(verdict_view(job.job))), "/run"))
     assert job.job.has_ended
-    assert re.search(r"stalled .*all_reduce #1", verdict)
+    assert re.search(r"stalled +suspected hang: the ranks have not connected: ranks 0-1 stalled in all_reduce", verdict)
 
 
 def test_a_stop_waits_for_a_pause_that_its_phase_allows():
@@ -93,13 +96,13 @@ def test_ranks_that_do_not_connect_get_the_checks_of_their_links_and_no_advice_t
 @pytest.mark.parametrize(
     ("kind", "words", "ended_s"),
     [
-        ("idle-absentee", "1 of 2 ranks creating a process group; rank 1 missing", 1800),
+        ("idle-absentee", "rank 1 stalled .* rank 0, to create a process group", 1800),
         ("busy-absentee", "rank 1 is busy", NEVER),
     ],
 )
 def test_a_rank_that_has_not_come_to_a_new_group_is_named_and_no_link_is_blamed(kind, words, ended_s):
     outcome = StallingJob().stall(kind, Phase.SETUP)
-    assert words in outcome.lines[0]
+    assert re.search(words, outcome.lines[0], re.DOTALL)
     assert outcome.ended_s == pytest.approx(ended_s, abs=2)
     assert not any("NCCL" in line or "no rank waits" in line for line in outcome.lines)
 

@@ -81,7 +81,8 @@ def test_a_stall_is_named_within_a_minute_and_ends_on_time(kind, phase, loop, ra
         assert ("is busy" if kind == "busy" else "is blocked") in line
     else:
         assert outcome.ended_s <= bare_s(job) + 1
-        assert all(f"`zrun restart {job.job.job}`" in line and "watchdog.patience" in line for line in outcome.lines)
+        assert f"`zrun restart {job.job.job}`" in outcome.lines[0]
+        assert not any("`zrun restart" in line for line in outcome.lines[1:]), "a repeat gives only what has changed"
         assert ("NCCL_P2P_DISABLE" in outcome.lines[0]) is (kind == "first-collective")
 
 
@@ -193,7 +194,7 @@ def test_a_stall_that_returns_at_its_step_gets_as_long_as_without_zrun(kind, ran
     assert job.step == step
     outcome = job.stall(kind)
     assert outcome.ended_s == pytest.approx(bare_s(job), abs=2)
-    assert ("zrun will not end it" in outcome.lines[0]) is (ranks == 1)
+    assert ("zrun will not end the attempt" in outcome.lines[0]) is (ranks == 1)
 
 
 @pytest.mark.parametrize(("kind", "pause_s"), [("kernel", 150.0), ("idle", 500.0)])

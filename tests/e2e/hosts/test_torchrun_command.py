@@ -113,9 +113,10 @@ def test_a_trainers_deadlocked_loader_on_the_second_node_is_ended_on_default_set
     output = (hosts.folder / f"{HEAD}.log").read_text()
     assert codes == [0, 0], output
     place = line_of("locked_loader.py", "STUCK")
-    assert re.search(rf"suspected: .*rank 1 missing .*{place}.*deadlocked.*zrun ends the attempt at", output)
+    cause = rf"rank 1's loader worker is deadlocked at \S*{place} on node \S+"
+    assert re.search(rf"suspected hang: {cause}\n(?:  .*\n)+  next +zrun restarts the job at", output)
     # Without zrun, the ranks would wait for Trainer's timeout of 30 minutes.
-    assert re.search(r"RECOVERING: .*rank 1 missing .*ended after [23]m", output)
+    assert re.search(rf"RECOVERING: {cause}; ended after [23]m", output)
     assert re.findall(r"result (\[\[.*?]])", output)[0] in bare
 
 

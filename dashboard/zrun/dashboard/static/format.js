@@ -75,6 +75,16 @@ export function splitHeadline(headline) {
   return hang ? [hang[1] + hang[3], hang[2]] : [text, ""];
 }
 
+/** Returns an incident's [cause, location]. The cause is the console's and the verdict's, which old runs have not stored. */
+export function describeIncident(incident) {
+  if (!incident.description) return splitHeadline(incident.headline);
+  const cause = plain(incident.description);
+  const line = incident.where && !cause.includes(incident.where) ? incident.where : "";
+  const groups = incident.paths?.length > 0 ? incident.details : [];
+  const parts = [[line, incident.position].filter(Boolean).join(", "), incident.waiting && `waiting: ${incident.waiting}`, ...groups];
+  return [cause, plain(parts.filter(Boolean).join("; "))];
+}
+
 /** Removes the headline from a text that is displayed next to it. */
 export function withoutHeadline(text, headline) {
   const rest = plain(text).replaceAll(plain(headline) || "\0", "").replace(/\(\s*\)/g, "").replace(/([:;,])(\s*[:;,])+/g, "$1");

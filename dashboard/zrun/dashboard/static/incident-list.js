@@ -3,7 +3,7 @@
 import { costParts, spanOrUnknown } from "./incident-cost.js";
 import { html, useState } from "./html.js";
 import { address, now, over, jobHistory } from "./store.js";
-import { withoutHeadline, clock, count, splitHeadline, plain, span } from "./format.js";
+import { withoutHeadline, clock, count, describeIncident, plain, span } from "./format.js";
 
 const FEW = 4;
 
@@ -17,7 +17,7 @@ export function currentIncident() {
 export function Now() {
   const last = currentIncident();
   if (!last) return null;
-  const [what, where] = splitHeadline(last.headline);
+  const [what, where] = describeIncident(last);
   const then = withoutHeadline(last.decision, last.headline);
   const known = withoutHeadline(now.value.reason, last.headline).includes(then); // already in the header
   return html`<section class=${`card cause ${last.suspicion ? "warn" : "bad"}`} aria-labelledby="cause">
@@ -40,7 +40,7 @@ export function IncidentList() {
 }
 
 function Entry({ incident }) {
-  const [what, where] = splitHeadline(incident.headline);
+  const [what, where] = describeIncident(incident);
   const became = withoutHeadline(incident.resolution ?? (incident.decision || "being diagnosed"), incident.headline);
   return html`<li class=${incident.open ? "open" : ""}><a href=${address(now.value.job, "incidents", incident.id)}>
     <span class=${`pin ${incident.suspicion ? "warn" : ""}`} aria-hidden="true">${incident.id}</span>

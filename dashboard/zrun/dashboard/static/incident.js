@@ -6,7 +6,7 @@ import { CostCard } from "./incident-cost.js";
 import { Cost } from "./incident-list.js";
 import { Groups } from "./stacks.js";
 import { address, now, route, jobHistory } from "./store.js";
-import { withoutHeadline, clock, count, moment, splitHeadline, plain, ranks, size } from "./format.js";
+import { withoutHeadline, clock, count, moment, describeIncident, plain, ranks, size } from "./format.js";
 
 export function IncidentPage() {
   const { job } = now.value;
@@ -21,7 +21,7 @@ export function IncidentPage() {
   const incident = found?.value ? { ...short, ...found.value } : short;
   if (!incident) return html`<section class="card nothing"><h2>There is no incident ${route.value.rest} here.</h2><p><a href=${address(job)}>Back to the job</a></p></section>`;
   const hasPaths = incident.paths?.length > 0;
-  const [what, where] = hasPaths ? ["the ranks took different paths", ""] : splitHeadline(incident.headline);
+  const [what, where] = hasPaths ? ["the ranks took different paths", ""] : describeIncident(incident);
   const kind = incident.class === "poison" ? "bad data" : incident.class;
   return html`<article class="incident">
     <header class=${`card cause ${incident.suspicion ? "warn" : incident.open ? "bad" : "past"}`}>

@@ -47,9 +47,9 @@ export function JobPage() {
 function Stall({ stall }) {
   if (!stall) return null;
   const deadline = stall.ends_at
-    ? `Unless it goes on, zrun ends the attempt at ${new Date(stall.ends_at).toLocaleString()}.`
-    : `zrun will not end it: ${stall.why_not_ended}.`;
-  return html`<p class="stall">Stall: ${stall.incident ? stall.activity : plain(stall.text)}. ${deadline}${stall.hint && ` Next, ${stall.hint}.`}</p>`;
+    ? `Unless it goes on, zrun ${stall.restarts ? "restarts the job" : "ends the attempt"} at ${new Date(stall.ends_at).toLocaleString()}.`
+    : `zrun will not end the attempt: ${stall.why_not_ended}.`;
+  return html`<p class="stall">Stall: ${stall.incident ? `no progress for ${span(stall.stalled_s)}` : plain(stall.text)}. ${deadline}${stall.hint && ` Next, ${stall.hint}.`}</p>`;
 }
 
 function Progress({ status }) {

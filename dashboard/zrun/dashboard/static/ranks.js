@@ -6,7 +6,7 @@ import { bytes } from "./grid.js";
 import { html, useEffect, useMemo, useState } from "./html.js";
 import { CellMark, CELLS, UNHEALTHY } from "./marks.js";
 import { address, now, over, jobHistory } from "./store.js";
-import { count, number, plain, ranks as ranksIn, share, span } from "./format.js";
+import { count, describeIncident, number, ranks as ranksIn, share, span } from "./format.js";
 
 const FEW = 16;
 const PAGE = 100;
@@ -42,7 +42,7 @@ function Unhealthy() {
   if (!total && !stragglers.length) return null;
   return html`<ul class="unhealthy" aria-label="Unhealthy ranks">
     ${[...groups].filter(([cell, of]) => cell >= UNHEALTHY && of.length).map(([cell, of]) => html`<li class=${CELLS[cell][0]}><${CellMark} cell=${cell} />
-      <span><b>${ranksIn(of.map((one) => one.rank), groups.size === 1 ? total : of.length)}</b> ${CELLS[cell][1]}${cell === 9 && open ? html`<small>${plain(open.headline)}</small>` : ""}</span>
+      <span><b>${ranksIn(of.map((one) => one.rank), groups.size === 1 ? total : of.length)}</b> ${CELLS[cell][1]}${cell === 9 && open ? html`<small>${describeIncident(open)[0]}</small>` : ""}</span>
       <a href=${`${address(job, "log")}?rank=${of[0].rank}`}>log</a></li>`)}
     ${stragglers.map((slow) => html`<li class="slow"><${CellMark} cell=${5} /><span><b>${slow.who}</b> is a straggler<small>${slow.text}</small></span>
       <a href=${`${address(job, "log")}?rank=${slow.ranks[0]}`}>log</a></li>`)}</ul>`;

@@ -5,7 +5,7 @@ import { html, useLayoutEffect, useRef, useState } from "./html.js";
 import { LEFT, RIGHT, scaleOf } from "./scale.js";
 import { address, now, over, jobHistory } from "./store.js";
 import { TimeChart } from "./time.js";
-import { clock, count, splitHeadline, plain, span } from "./format.js";
+import { clock, count, describeIncident, span } from "./format.js";
 
 const TOP = 28;
 const BAR = 30;
@@ -74,7 +74,7 @@ function pinsOf(incidents, scale) {
   pins.forEach((pin, index) => {
     const after = (pins[index + 1]?.x ?? scale.width - RIGHT) - pin.x - 24;
     const before = pin.x - (pins[index - 1]?.x ?? LEFT) - 24;
-    const [label] = splitHeadline(pin.of.at(-1).headline);
+    const [label] = describeIncident(pin.of.at(-1));
     const flipped = after < 150 && before > after + 150 && !pins[index - 1]?.text;
     const text = truncate(label, flipped ? before : after);
     pin.flipped = flipped;
@@ -97,7 +97,7 @@ function truncate(text, maxWidth) {
 function Pin({ pin }) {
   const newest = pin.of.at(-1);
   const name = pin.of.length > 1 ? `incidents ${pin.of[0].id} to ${newest.id}` : `incident ${newest.id}`;
-  return html`<a class=${`pin-mark${newest.suspicion ? " warn" : ""}`} href=${address(now.value.job, "incidents", newest.id)} aria-label=${`${name}: ${plain(newest.headline)}`}>
+  return html`<a class=${`pin-mark${newest.suspicion ? " warn" : ""}`} href=${address(now.value.job, "incidents", newest.id)} aria-label=${`${name}: ${describeIncident(newest)[0]}`}>
     <line x1=${pin.x} x2=${pin.x} y1="14" y2=${TOP + BAR + 5} /><rect x=${pin.x - 9} y="1" width="18" height="18" rx="9" />
     <text class="id" x=${pin.x} y="14" text-anchor="middle">${pin.of.length > 1 ? `${pin.of.length}×` : newest.id}</text>
     ${pin.text && html`<text class="words" x=${pin.x + (pin.flipped ? -14 : 14)} y="14" text-anchor=${pin.flipped ? "end" : "start"}>${pin.text}</text>`}</a>`;

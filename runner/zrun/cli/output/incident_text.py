@@ -1,4 +1,4 @@
-"""Formats an incident for the verdict, `zrun status` and `zrun incidents`: its headline and the rows of its evidence.
+"""Formats an incident for the console, the verdict, `zrun status` and `zrun incidents`: its headline and evidence.
 
 Three fields mark special incidents:
 
@@ -19,27 +19,45 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.user_code import format_call
 from zrun.core.states import FaultClass, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
+from zrun.decisions.views.account import SUSPECTED_HANG, is_cause_cut, state_cause
 from zrun.decisions.views.schema import IncidentSummary
 
 _MAX_FRAMES: Final = 4
 _MAX_REASONS: Final = 6
 _LAST_LINES: Final = 5
+_NAMED_CLASSES: Final = frozenset(
+    {FaultClass.CRASH, FaultClass.HANG, FaultClass.POISON, FaultClass.HARDWARE, FaultClass.OUTAGE, FaultClass.SETUP}
+)
+"""The description of any other class of fault says what kind of incident it is."""
 
 
 def headline(incident: IncidentSummary) -> str:
-    """Return a line such as `crash of rank 1 on node a: ValueError: bad sample`.
+    """Return the kind of incident and its cause: `crash: rank 1 raised ValueError: bad sample (data.py:10)`."""
+    if not incident["description"]:
+        return _headline_from_fields(incident)
+    if incident["paths"] or incident["class"] not in _NAMED_CLASSES:
+        return one_line(state_cause(incident))
+    return one_line(f"{_name_kind(incident)}: {state_cause(incident)}")
+
+
+def _name_kind(incident: IncidentSummary) -> str:
+    if incident["suspicion"]:
+        return SUSPECTED_HANG if incident["open"] or incident["unresolved"] else "pause"
+    return name_fault(incident["class"]) or "incident"
+
+
+def _headline_from_fields(incident: IncidentSummary) -> str:
+    """Return a line such as `crash of rank 1 on node a: ValueError: bad sample` for an incident without a description.
 
     `incident["headline"]` is the coordinator's own summary, which is used where this form does not fit.
     """
     if incident["paths"]:
         return one_line(incident["headline"])  # no rank has crashed, and none is known to be the wrong one
-    if incident["class"] in {FaultClass.OOM, FaultClass.DISK} and incident["description"]:
-        return one_line(incident["description"])  # "disk of rank 1" would make no sense
     if incident["class"] == FaultClass.NODE and not incident["node"] and incident["headline"]:
         # There is no single node to name.
         return one_line(incident["headline"])
 
-    fault = name_fault(incident["class"]) or "incident"
+    fault = _name_kind(incident)
     ranks_text = format_ranks(incident["ranks"]) if len(incident["ranks"]) > 1 else f"rank {incident['rank']}"
     who = "" if incident["rank"] is None else f" of {ranks_text}"
     nodes_text = f" on node {incident['node']}" if incident["node"] else ""
@@ -48,8 +66,6 @@ def headline(incident: IncidentSummary) -> str:
     # This gives "node a" instead of "node on node a".
     if fault == "node" and nodes_text and not who:
         nodes_text = f" {incident['node']}"
-    if incident["suspicion"]:
-        fault = "suspected hang" if incident["open"] or incident["unresolved"] else "pause"
 
     description = " ".join(_describe_fault(incident, ranks_text).split())
     return one_line(f"{fault}{who}{nodes_text}" + (f": {description}" if description else ""))
@@ -84,6 +100,30 @@ def describe(incident: IncidentSummary) -> str:
     return incident["description"] or headline(incident)
 
 
+def first_line(incident: IncidentSummary) -> str:
+    """Return the cause for the console's message. Groups of ranks follow in its rows, so this has only their lines."""
+    if not (incident["paths"] and incident["description"]):
+        return state_cause(incident)
+    lines = list(dict.fromkeys(path["where"] for path in incident["paths"] if path["where"]))
+    return incident["description"] + (f" ({format_list(lines, 3)})" if lines else "")
+
+
+def list_details(incident: IncidentSummary, job: str) -> dict[str, str | None]:
+    """Return the rows below the cause in the console's message, by their labels."""
+    if incident["paths"]:
+        return {"where": "\n".join(incident["details"])}
+    is_exhausted = incident["class"] in {FaultClass.OOM, FaultClass.DISK}
+    # A description that is made from the stored headline may have the step already.
+    has_step = not incident["description"] or f"step {incident['step']}" in incident["description"]
+    return {
+        "at": None if has_step else incident["position"],
+        "waiting": incident["waiting"],
+        # The first reason has the figures of the memory, or names the disk.
+        "why": next(iter(incident["details"]), None) if is_exhausted else None,
+        "more": f"`zrun incidents {job}` has the whole error" if is_cause_cut(incident) else None,
+    }
+
+
 def format_cause(incident: IncidentSummary) -> list[str]:
     """Format an incident's root cause in full, for `zrun incidents`."""
     if incident["paths"] and incident["description"]:
@@ -96,7 +136,7 @@ def format_cause(incident: IncidentSummary) -> list[str]:
     lines = [row("because", headline(incident))]
     if error := complete_error(headline(incident), incident["message"]):
         lines = wrap_error(row("because", ""), error, indent=LABEL_WIDTH + 2, width=LINE_WIDTH)
-    if incident["where"] and incident["where"] not in lines[0]:
+    if incident["where"] and (incident["inside"] or incident["where"] not in lines[0]):
         lines.append(row("where", format_call(incident["where"], incident["inside"])))
 
     step = {"after step": incident["after_step"]} if incident["after_step"] else {"step": incident["step"]}
@@ -107,6 +147,8 @@ def format_cause(incident: IncidentSummary) -> list[str]:
         at = [f"one of steps {first}-{last}"]
     if at:
         lines.append(row("at", ", ".join(at)))
+    if incident["waiting"]:
+        lines.append(row("waiting", incident["waiting"]))
 
     lines += rows("stack", incident["frames"][-_MAX_FRAMES:])
     return [*lines, *rows("why", incident["because"][:_MAX_REASONS]), *_format_aftermath(incident)]
@@ -128,11 +170,15 @@ def format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list[
         lines.append(row("where", format_call(where, inside)))
     elif frames and inside:
         frames.append(f"inside {inside}")
+    elif inside:
+        lines.append(row("inside", inside))
 
     step_rows = _format_step(origin, description)
     if step_rows and origin["message"] != incident["message"]:  # the message may name a later step or its file
         step_rows[0] += f", in attempt {origin['attempt']}; the message above is from attempt {incident['attempt']}"
     lines += step_rows
+    if incident["waiting"]:
+        lines.append(row("waiting", incident["waiting"]))
 
     # An incident from release 0.4.0 or earlier has no description, and gives its reasons only in `because`.
     reasons = incident["details"] if incident["description"] else incident["because"]

@@ -4,9 +4,10 @@ import time
 from datetime import datetime
 from typing import Final
 
-from zrun.core.strings.formatting import format_duration
+from zrun.cli.output.verdict_rows import format_message
+from zrun.core.strings.formatting import format_duration, format_ranks_with
 from zrun.decisions.hang.stall_terms import USUAL_FACTOR, Activity
-from zrun.decisions.views.account import BUSY_PAUSE_S, IDLE_PAUSE_S
+from zrun.decisions.views.account import BUSY_PAUSE_S, IDLE_PAUSE_S, SUSPECTED_HANG
 from zrun.decisions.views.schema import StallStatus
 
 _FIRST_REPEAT_S: Final = 120.0
@@ -20,17 +21,23 @@ _WORK: Final = {Activity.BUSY, Activity.BLOCKED}
 
 def summarize_stall(stall: StallStatus) -> str:
     """Return one line for a view that describes the stall's incident, if it has one, elsewhere."""
-    subject = stall["text"] if stall["incident"] is None else stall["activity"]
+    subject = stall["text"] if stall["incident"] is None else _describe_age(stall)
     return f"stall: {subject}; {_describe_deadline(stall)}"
+
+
+def _describe_age(stall: StallStatus) -> str:
+    return f"no progress for {format_duration(stall['stalled_s'])}"
 
 
 def _describe_deadline(stall: StallStatus) -> str:
     """Say when zrun will act, in local time, or that it will not."""
     if stall["ends_at"] is None:
-        return f"zrun will not end it: {stall['why_not_ended']}"
+        return f"zrun will not end the attempt: {stall['why_not_ended']}"
     layout = "at %H:%M:%S" if (stall["ends_in_s"] or 0.0) < _DAY_S / 2 else "on %Y-%m-%d at %H:%M"
     moment = datetime.fromisoformat(stall["ends_at"]).astimezone().strftime(layout)
-    return f"unless it goes on, zrun ends the attempt {moment}"
+    # Ranks that work, or that pause as their phase allows, will probably go on.
+    condition = "if that lasts, " if stall["activity"] in _WORK or stall["incident"] is None else ""
+    return f"{condition}zrun {'restarts the job' if stall['restarts'] else 'ends the attempt'} {moment}"
 
 
 class StallLines:
@@ -43,7 +50,7 @@ class StallLines:
         self._has_shown_work = False
 
     def line_for(self, stall: StallStatus, now_s: float, job: str) -> str | None:
-        """Return the line to print now, if any. `now_s` is the status's time, and `job` the job's id."""
+        """Return the message to print now, if any. `now_s` is the status's time, and `job` the job's id."""
         # A stall is named only once it has lasted for IDLE_PAUSE_S, so a later one begins at least that much later.
         began_at = now_s - stall["stalled_s"]
         if abs(began_at - self._began_at) >= IDLE_PAUSE_S / 2:
@@ -55,9 +62,14 @@ class StallLines:
         awaits_line = stall["where"] is None and now_s - self._seen_at < _LINE_WAIT_S
         if awaits_line or not _is_notable(stall) or not self._is_news(stall):
             return None
+        shown = self._shown
         self._shown = stall
         self._has_shown_work |= stall["activity"] in _WORK
-        return _format_line(stall, job)
+        if shown is None or shown["ranks"] != stall["ranks"]:
+            message = _format_stall(stall, job)
+        else:
+            message = _format_change(stall, shown, job)
+        return f"{time.strftime('%H:%M:%S')} {message}"
 
     def _is_news(self, stall: StallStatus) -> bool:
         shown = self._shown
@@ -69,7 +81,11 @@ class StallLines:
             return True
         has_gained_line = stall["where"] is not None and shown["where"] is None and stall["activity"] != Activity.STUCK
         is_repeat_due = stall["stalled_s"] >= max(_FIRST_REPEAT_S, 2 * shown["stalled_s"])
-        return has_gained_line or is_repeat_due or abs(_length_s(stall) - _length_s(shown)) > _SAME_TIME_S
+        return has_gained_line or is_repeat_due or _has_other_end(stall, shown)
+
+
+def _has_other_end(stall: StallStatus, shown: StallStatus) -> bool:
+    return abs(_length_s(stall) - _length_s(shown)) > _SAME_TIME_S or stall["restarts"] != shown["restarts"]
 
 
 def _length_s(stall: StallStatus) -> float:
@@ -83,13 +99,36 @@ def _is_notable(stall: StallStatus) -> bool:
     return stall["stalled_s"] >= max(least_s, USUAL_FACTOR * stall["usual_s"])
 
 
-def _format_line(stall: StallStatus, job: str) -> str:
-    label = "suspected: " if stall["incident"] is not None else ""
-    remedies = f" (`zrun restart {job}` ends it now, watchdog.patience sets the wait)"
-    parts = [
-        f"{time.strftime('%H:%M:%S')} {label}{stall['text']}",
-        f"no progress for {format_duration(stall['stalled_s'])}",
-        _describe_deadline(stall) + ("" if stall["activity"] in _WORK else remedies),
-        stall["hint"],
-    ]
-    return "; ".join(filter(None, parts))
+def _format_stall(stall: StallStatus, job: str) -> str:
+    details = {
+        "at": "; ".join(filter(None, [stall["position"], _describe_age(stall)])),
+        "waiting": stall["waiting"],
+        "hint": stall["hint"],
+        "next": _describe_deadline(stall) + _offer_restart(stall, job),
+    }
+    return format_message(_headline(stall), details)
+
+
+def _format_change(stall: StallStatus, shown: StallStatus, job: str) -> str:
+    """Give only what has changed since the message for `shown`."""
+    if (_headline(stall), stall["hint"]) == (_headline(shown), shown["hint"]):
+        who = format_ranks_with(stall["ranks"], "has", "have")
+        return f"{who} made {_describe_age(stall)}; {_describe_deadline(stall)}"
+
+    offer = _offer_restart(stall, job) if shown["activity"] in _WORK else ""
+    details = {
+        "waiting": stall["waiting"] if stall["waiting"] != shown["waiting"] else None,
+        "hint": stall["hint"] if stall["hint"] != shown["hint"] else None,
+        "next": _describe_deadline(stall) + offer if offer or _has_other_end(stall, shown) else None,
+    }
+    return format_message(_headline(stall), details)
+
+
+def _headline(stall: StallStatus) -> str:
+    return stall["text"] if stall["incident"] is None else f"{SUSPECTED_HANG}: {stall['text']}"
+
+
+def _offer_restart(stall: StallStatus, job: str) -> str:
+    if stall["activity"] in _WORK:
+        return ""
+    return f"; `zrun restart {job}` {'does so' if stall['restarts'] else 'restarts the job'} now"

@@ -1,4 +1,4 @@
-"""Prints the changes of a job's state, such as `12:00:05 RECOVERING: rank 1: killed by SIGKILL`.
+"""Prints the changes of a job's state, such as `12:00:05 RECOVERING: rank 1 was killed by SIGKILL`.
 
 A *stage* is a state with its reason. A recovery passes through several stages, which all repeat its cause. The cause is
 printed once, and the stages after it are held back, so that a quick recovery takes few lines.
@@ -11,9 +11,12 @@ from typing import Any, Final, NamedTuple
 
 from zrun.cli.output import console
 from zrun.cli.output.display import Display
+from zrun.cli.output.incident_text import first_line, list_details
 from zrun.cli.output.stall_lines import StallLines
+from zrun.cli.output.verdict_rows import format_message
 from zrun.core.states import FINAL, FaultClass, JobState
-from zrun.decisions.views.account import is_notable, without_cause
+from zrun.core.strings.formatting import format_duration, format_ranks
+from zrun.decisions.views.account import SUSPECTED_HANG, is_notable, without_cause
 from zrun.decisions.views.decoding import StatusView, last_incident
 from zrun.decisions.views.schema import IncidentSummary, StallStatus
 
@@ -27,6 +30,7 @@ _CLEANUP_TEXT: Final = "the script's cleanup"
 _CLEANUP_DELAY_S: Final = 1.0
 """The script's cleanup may last for minutes, so the error is not held back for longer than this while it runs."""
 _RESUME: Final = re.compile(r"attempt (?P<attempt>\d+) (?:resumed|began) at ")
+_WITHDRAWN: Final = re.compile(r"attempt \d+ made progress again after (?P<seconds>[\d.]+) s")
 _ORDINARY_STATES: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 
@@ -58,6 +62,9 @@ class StateLines:
         """The newest attempt whose resume has been shown, or came before this viewer."""
         self._shown_causes: set[tuple[Any, ...]] = set()
         self._stall_lines = StallLines()
+        self._announced_incident: int | None = None
+        self._suspects: list[int] = []
+        """These two are of the suspected hang that was last announced."""
 
     def note_start(self, now: float) -> None:
         """Note that this command has just started the job."""
@@ -155,7 +162,7 @@ class StateLines:
 
         if cause and cause in reason and self._note_cause_if_new(incident):
             # A new cause is always printed. If the rest is only the wait for the ranks to exit, that part is held.
-            self._print_state(state, cause if awaits_exits else reason, age_s=now - began)
+            self._print_cause(status, state, incident, "" if awaits_exits else rest_of_reason, age_s=now - began)
             self._held_stage = _Stage(began, state, rest_of_reason) if awaits_exits else None
         elif incident["class"] == FaultClass.OUTAGE and incident["decision"] == rest_of_reason:
             # In an outage, the user learns what the job waits for, however short the delay.
@@ -164,7 +171,24 @@ class StateLines:
             # These are the routine stages between the cause and the resume.
             self._held_stage = _Stage(now, state, rest_of_reason) if rest_of_reason else None
         elif rest_of_reason or state != previous_state:  # otherwise the line would say nothing new
-            self._print_state(state, rest_of_reason)
+            self._print_state(state, self._name_resumed_ranks(rest_of_reason))
+
+    def _name_resumed_ranks(self, reason: str) -> str:
+        """Reword the reason with which a suspicion is withdrawn, so that it names the suspects."""
+        withdrawn = _WITHDRAWN.fullmatch(reason)
+        if withdrawn is None or not self._suspects:
+            return reason
+        pause = format_duration(float(withdrawn["seconds"]))
+        return f"{format_ranks(self._suspects)} made progress again after {pause}; it was no hang"
+
+    def _print_cause(
+        self, status: StatusView, state: str, incident: IncidentSummary, rest_of_reason: str, *, age_s: float = 0.0
+    ) -> None:
+        """Print an incident's cause, and below it the details, unless its suspicion has given them."""
+        is_announced = incident["id"] == self._announced_incident and incident["class"] == FaultClass.HANG
+        details = {} if is_announced and not incident["paths"] else list_details(incident, status["job"])
+        label = "decided" if rest_of_reason == incident["decision"] else "next"
+        self._print_state(state, format_message(first_line(incident), {**details, label: rest_of_reason}), age_s=age_s)
 
     def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:
         """A line that was held back for `age_s` has the time at which its stage began."""
@@ -193,6 +217,8 @@ class StateLines:
             is_suspected = stall["incident"] is not None
             if is_suspected:
                 self._last_handled_stage = (status["state"], status["reason"])
+                self._announced_incident = stall["incident"]
+                self._suspects = stall["ranks"]
             self._display.message(line, "yellow" if is_suspected else None)
 
     def _show_suspicion(self, status: StatusView, incident: IncidentSummary, reason: str) -> None:
@@ -201,7 +227,15 @@ class StateLines:
         if key not in self._shown_causes and is_notable(incident, status["now_s"]):
             self._shown_causes.add(key)
             self._last_handled_stage = (status["state"], reason)
-            self._display.message(f"{time.strftime('%H:%M:%S')} {reason}", "yellow")
+            details = {} if incident["id"] == self._announced_incident else list_details(incident, status["job"])
+            self._announced_incident = incident["id"]
+            self._suspects = incident["ranks"]
+
+            plan = without_cause(reason.removeprefix("suspected: "), incident["headline"])
+            if plan.startswith("("):  # the remark that a setting forbids any action
+                plan = plan[1:-1]
+            message = format_message(f"{SUSPECTED_HANG}: {first_line(incident)}", {**details, "next": plan})
+            self._display.message(f"{time.strftime('%H:%M:%S')} {message}", "yellow")
 
     def _show_missed_recoveries(self, status: StatusView) -> None:
         """Print the cause of a restart, and its resume, if they came and went between two polls."""
@@ -211,7 +245,7 @@ class StateLines:
             # If the last poll saw attempt 2 and this one sees 4, the incidents of attempts 2 and 3 may be news.
             missed = previous_attempt is not None and previous_attempt <= incident["attempt"] < self._last_attempt
             if missed and not incident["suspicion"] and self._note_cause_if_new(incident):
-                self._print_state(JobState.RECOVERING, incident["headline"])
+                self._print_cause(status, JobState.RECOVERING, incident, "")
             self._show_missed_resume(status, incident, has_earlier_status=previous_attempt is not None)
 
     def _show_missed_resume(self, status: StatusView, incident: IncidentSummary, *, has_earlier_status: bool) -> None:

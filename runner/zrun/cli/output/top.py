@@ -24,7 +24,9 @@ from zrun.decisions.views.account import (
     describe_stall,
     describe_wait,
     is_advancing,
+    state_cause,
     summarize_cost,
+    with_cause,
     without_cause,
 )
 from zrun.decisions.views.schema import IncidentSummary, JobHistory, PlacedRank
@@ -80,7 +82,8 @@ def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -
         "  ",
         (now["job"], "dim"),
     )
-    lines: list[RenderableType] = [title, Text(console.one_line(now["reason"], width), style="default")]
+    reason = with_cause(now["reason"], history["incidents"][-1]) if history["incidents"] else now["reason"]
+    lines: list[RenderableType] = [title, Text(console.one_line(reason, width), style="default")]
     if (stall := now.get("stall")) is not None:
         lines.append(Text(console.one_line(summarize_stall(stall), width), style="yellow"))
 
@@ -138,7 +141,9 @@ def _incidents(incidents: Sequence[IncidentSummary], width: int) -> list[Rendera
             style = "bold red"
         else:
             style = "red"
-        lines.append(Text(console.one_line(f"◆ incident {incident['id']}: {incident['headline']}", width), style=style))
+        lines.append(
+            Text(console.one_line(f"◆ incident {incident['id']}: {state_cause(incident)}", width), style=style)
+        )
         outcome = without_cause(
             str(incident["resolution"] or incident["decision"] or "diagnosing"), incident["headline"]
         )

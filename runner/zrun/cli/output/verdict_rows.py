@@ -1,6 +1,7 @@
-"""Lays out the rows of a verdict or an incident: an indented label, such as `where`, and then its text."""
+"""Lays out the rows of a verdict, an incident or a message: an indented label, such as `where`, and then its text."""
 
 import textwrap
+from collections.abc import Mapping
 from typing import Final
 
 from zrun.cli.output.console import one_line
@@ -17,6 +18,15 @@ def row(label: str, text: str) -> str:
 def rows(label: str, texts: list[str]) -> list[str]:
     """Format rows with the label on the first only."""
     return [row("" if index else label, text) for index, text in enumerate(texts)]
+
+
+def format_message(headline: str, details: Mapping[str, str | None]) -> str:
+    """Return a console message as one text: its first line, and a row for each line of the details that are known."""
+    lines = [headline]
+    for label, text in details.items():
+        for index, part in enumerate((text or "").splitlines()):
+            lines += wrapped(f"  {'' if index else label:<{LABEL_WIDTH}}", part)
+    return "\n".join(lines)
 
 
 def wrapped(prefix: str, text: str) -> list[str]:

@@ -258,11 +258,14 @@ class Failure:
 
     def headline(self) -> str:
         """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
-        places = [place for place in (self.where, self._describe_step(), self._describe_batch()) if place]
-        if self.sample is not None:
-            places.append(self._describe_sample())
+        places = ", ".join(filter(None, [self.where, self.describe_position()]))
         subject = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
-        return f"{subject}: {self.describe()}" + (f" ({', '.join(places)})" if places else "")
+        return f"{subject}: {self.describe()}" + (f" ({places})" if places else "")
+
+    def describe_position(self) -> str:
+        """Say where in the training the failure came: `step 61, batch e0-s000061-…, sample 7`."""
+        sample = self._describe_sample() if self.sample is not None else None
+        return ", ".join(filter(None, [self._describe_step(), self._describe_batch(), sample]))
 
     def _describe_step(self) -> str | None:
         first, last = self.device_error_steps or (0, 0)

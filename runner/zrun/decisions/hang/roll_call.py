@@ -87,6 +87,16 @@ def collective_of(diagnosis: Diagnosis) -> str | None:
     return collective
 
 
+def list_waiters(diagnosis: Diagnosis) -> list[int]:
+    """Return the ranks that wait for the culprits. If `collective_of` names a collective, these are in that one."""
+    collective = collective_of(diagnosis)
+    return [
+        observed.rank
+        for observed in _without_bystanders(diagnosis.waiting_ranks)
+        if observed.joins_group or (observed.awaits_peers_or_device and collective in {None, observed.collective_label})
+    ]
+
+
 def _most_common_collective(ranks: Sequence[ObservedRank]) -> str | None:
     by_collective = Counter(
         observed.collective_label

@@ -10,7 +10,7 @@ from zrun.core.ipc.meetings import MeetingPosition
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.observer import RankHistory
-from zrun.decisions.hang.roll_call import collective_of
+from zrun.decisions.hang.roll_call import collective_of, list_waiters
 from zrun.decisions.hang.signs import PROVED, classify_hang
 from zrun.decisions.hang.stall import has_new_facts
 from zrun.decisions.hang.timeouts import Limit, Limits
@@ -150,6 +150,8 @@ def build_suspicion(
         own_code=not context.uses_session
         and any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits),
         sides=list(diagnosis.one_rank_per_side),
+        waiters=list_waiters(diagnosis),
+        stages=list(first.pipeline_stages),
     )
 
     no_progress_s = {observed.rank: observed.no_progress_s for observed in diagnosis.culprits}

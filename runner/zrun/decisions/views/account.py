@@ -9,13 +9,16 @@ from typing import Final, cast
 
 from zrun.core.batches.bad_samples import BadSample
 from zrun.core.batches.batch_id import is_ordinal_id, ordinal_of
-from zrun.core.strings.formatting import format_duration, format_ranks
+from zrun.core.strings.formatting import format_duration, format_ranks, truncate
 from zrun.decisions.views.schema import IncidentCost, IncidentFields, JobProgress, Overdue, RankStatus
 
 IDLE_PAUSE_S: Final = 10.0
 """A suspected hang is announced after this long, or after BUSY_PAUSE_S if the suspect appears to be working."""
 BUSY_PAUSE_S: Final = 30.0
 """Shorter pauses are common on a busy machine, so they are recorded but not announced."""
+SUSPECTED_HANG: Final = "suspected hang"
+_LONGEST_CAUSE: Final = 200
+_SOURCE_LINE: Final = re.compile(r" at \S+:\d+")
 COST_PARTS: Final = {
     "detection_s": "detection",
     "teardown_s": "teardown",
@@ -72,6 +75,41 @@ def describe_wait(rank: RankStatus) -> str:
     if not rank["collective"] and (awaited := rank.get("waits_for")):
         return f"{format_ranks(awaited)}, on its GPU"
     return rank["collective"] or ("data loader" if rank["in_loader"] else "")
+
+
+def state_cause(incident: IncidentFields) -> str:
+    """Return the line that says who, what and where: the incident's description, with its source line.
+
+    Without a description, as from releases up to 0.4.0 or while the cause is unknown, it is the stored headline.
+    After different `paths`, that begins with the description, and adds each group of ranks.
+    """
+    description = incident.get("description")
+    if not description or incident.get("paths"):
+        return incident["headline"]
+    if is_cause_cut(incident):
+        description = truncate(description, _LONGEST_CAUSE)
+
+    line = incident["where"]
+    # A hang's description names the line that matters, which may be that of a loader worker.
+    if not line or line in description or (incident["class"] == "hang" and _SOURCE_LINE.search(description)):
+        return description
+    return f"{description} ({line})"
+
+
+def is_cause_cut(incident: IncidentFields) -> bool:
+    """Whether `state_cause` shortens the script's error. zrun's own errors stay whole, as they end with what to do."""
+    exception = incident["exception"] or ""
+    is_from_script = bool(exception) and not exception.startswith("zrun.") and incident["class"] != "refusal"
+    shorter = min(len(incident["message"] or ""), len(incident.get("description", "")))
+    return is_from_script and shorter > _LONGEST_CAUSE
+
+
+def with_cause(reason: str, incident: IncidentFields) -> str:
+    """Replace the incident's stored headline in a job's reason with the line that all views show."""
+    if not incident["headline"]:
+        return reason
+    reason = reason.replace(f"suspected: {incident['headline']}", f"{SUSPECTED_HANG}: {incident['headline']}")
+    return reason.replace(incident["headline"], state_cause(incident))
 
 
 def without_cause(text: str, cause: str) -> str:

@@ -1,7 +1,7 @@
-"""Words the cause of a fault for a job's final report, as one plain sentence and a list of supporting reasons.
+"""Words the cause of an incident, as one plain sentence and a list of supporting reasons.
 
-An example is `rank 2 hung in the data loader, while others waited in all_reduce`. If no sentence here fits, the
-incident's headline is used. Ids and counters are removed from the text.
+An example is `rank 2 stalled in its data loader at data.py:10`. If no sentence here fits, the incident's headline is
+used. Ids and counters are removed from the text.
 
 In this file, `verdict` is an incident's root cause.
 """
@@ -17,12 +17,14 @@ from zrun.decisions.advice.evidence import gather_evidence
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.advice.waits import has_timed_out
 from zrun.decisions.events import Suspected
+from zrun.decisions.job.incidents.diagnosis import PEER_LOST
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import list_paths
 from zrun.decisions.root_cause.formatting import SYMPTOM, restates_cause, truncate_line
 from zrun.decisions.root_cause.uneven_loaders import describe_uneven_loaders
 from zrun.decisions.root_cause.verdict import Verdict
+from zrun.decisions.views.hang_text import describe_hang
 
 _DURING: Final = {When.EVALUATION: " in an evaluation", When.SAVE: " in a save"}
 _EXHAUSTED: Final = {
@@ -33,8 +35,6 @@ _EXHAUSTED: Final = {
     Cause.MAPPINGS: "memory mappings",
     Cause.DISK: "disk space",
 }
-_HANGS_OUTSIDE_COLLECTIVE: Final = frozenset({"not-arrived", "in-loader", "gil-held", "uninterruptible"})
-"""The kinds of hang in which the suspects are in no collective."""
 _IDS: Final = re.compile(r"(?<=\w) #\d+|, batch [\w*-]*\d[\w*-]*(?=[,;)])| \(pid \d+\)")
 """Matches the ` #17` after a collective, `, batch e2-s001840-7f3a9c21` and ` (pid 123)`."""
 
@@ -42,7 +42,9 @@ _IDS: Final = re.compile(r"(?<=\w) #\d+|, batch [\w*-]*\d[\w*-]*(?=[,;)])| \(pid
 def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str, list[str]]:
     """Return the sentence and the reasons. `nodes` are those of the ranks that failed."""
     verdict = incident.verdict
-    if verdict is None or incident.suspicion:  # the cause is not known yet, or a hang was only suspected
+    if incident.suspicion and incident.suspected is not None:
+        return describe_suspicion(job, incident.suspected)
+    if verdict is None or incident.suspicion or incident.headline == PEER_LOST:  # the cause is not known yet
         return "", []
     if verdict.paths:  # the ranks have taken different paths through the script
         return DIFFERENT_PATHS, _describe_paths(incident, verdict)
@@ -52,10 +54,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     # The evidence says what went wrong (`cause`), and in which phase of the job (`when`).
     evidence = gather_evidence(job, incident, verdict)
     failure = verdict.failure
-    attempt = job.find_attempt(incident.attempt)
-    on_nodes = ""
-    if nodes and attempt is not None and len(attempt.nodes) > 1:
-        on_nodes = f" on node{'s' if len(nodes) > 1 else ''} {format_list(nodes, 4)}"
+    on_nodes = _on_nodes(job, incident.attempt, nodes)
     who = f"{format_ranks(verdict.alike)}{on_nodes}"  # all ranks that share the root cause
 
     reasons = [reason for reason in verdict.because if not restates_cause(reason)]
@@ -66,7 +65,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
         if not failure.exception:
             reasons = [reason for reason in reasons if not reason.startswith(SYMPTOM)]
     elif verdict.fault is FaultClass.HANG:
-        sentence = _describe_hang(who, incident, verdict, evidence)
+        sentence = _describe_hang(on_nodes, incident, verdict, evidence)
     elif failure is not None and verdict.rank is not None and verdict.fault in {FaultClass.CRASH, FaultClass.OUTAGE}:
         sentence = _describe_crash(who, failure, evidence)
     elif verdict.fault is FaultClass.PREEMPTION:
@@ -74,6 +73,23 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
 
     details = [*_describe_exit(failure), *map(_without_ids, reasons)]
     return truncate_line(sentence or _without_ids(incident.headline)), details
+
+
+def describe_suspicion(job: Job, event: Suspected) -> tuple[str, list[str]]:
+    """Return the sentence and the reasons for a hang that has not ended the attempt."""
+    if event.paths:
+        return DIFFERENT_PATHS, list_paths(event.paths)
+    # The report has the node of its first suspect only.
+    nodes = [event.node] if event.node and len(event.ranks) == 1 else []
+    return truncate_line(describe_hang(event, event.where) + _on_nodes(job, event.attempt, nodes)), []
+
+
+def _on_nodes(job: Job, number: int, nodes: list[str]) -> str:
+    """Return ` on node b`, or "" if the attempt has only one."""
+    attempt = job.find_attempt(number)
+    if not nodes or attempt is None or len(attempt.nodes) < 2:
+        return ""
+    return f" on node{'s' if len(nodes) > 1 else ''} {format_list(nodes, 4)}"
 
 
 def _describe_exit(failure: Failure | None) -> list[str]:
@@ -124,10 +140,11 @@ def _describe_crash(who: str, failure: Failure, evidence: Evidence) -> str | Non
     return f"{during.lstrip()}, {who} {predicate}" if during else f"{who} {predicate}"
 
 
-def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evidence) -> str | None:
+def _describe_hang(on_nodes: str, incident: Incident, verdict: Verdict, evidence: Evidence) -> str | None:
     """Return the sentence for a hang, or None if the incident's headline has to do."""
     stall = incident.suspected  # what the hang detector has seen, if anything
     failure = verdict.failure
+    who = f"{format_ranks(verdict.alike)}{on_nodes}"
     if evidence.cause is Cause.SCRIPT_TIMEOUT and verdict.rank is not None:
         # The inserted value is " of " and the duration, or "" if that is unknown.
         timeout = f"the script's collective timeout{evidence.template_values['timeout']}"
@@ -139,21 +156,11 @@ def _describe_hang(who: str, incident: Incident, verdict: Verdict, evidence: Evi
 
     if stall is None:
         return None
-    # No single rank has stayed away, as in a deadlock in which all wait in collectives.
-    if verdict.rank is None or stall.kind not in _HANGS_OUTSIDE_COLLECTIVE:
-        return f"the job hung: {_without_ids(incident.headline)}"
     # After a long hang, the incident's headline is the verdict's followed by "; ended after ...".
     duration = incident.headline.removeprefix(verdict.headline) if verdict.headline in incident.headline else ""
-    return f"{who} hung{_describe_absence(stall, evidence)}{duration}"
-
-
-def _describe_absence(stall: Suspected, evidence: Evidence) -> str:
-    """Return the words that follow "rank 2 hung": where the rank was, and where the others waited."""
-    place = _DURING.get(evidence.when, "")
-    if stall.kind == "in-loader":
-        place = " in the data loader" + (f", whose worker was at {stall.loader_line}" if stall.loader_line else "")
-    is_awaited = stall.collective is not None and stall.kind in {"not-arrived", "in-loader"}
-    return f"{place}, while others waited in {_without_ids(stall.collective or '')}" if is_awaited else place
+    # A proof ends the attempt before any stack is taken, so the line may have come only with the rank's failure.
+    line = stall.where or (failure.where if failure is not None else None)
+    return describe_hang(stall, line) + (on_nodes if verdict.rank is not None else "") + duration
 
 
 def _without_ids(text: str) -> str:

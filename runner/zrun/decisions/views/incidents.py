@@ -9,6 +9,7 @@ The views draw on these parts of an incident. Most fields prefer the verdict to 
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from msgspec import structs
@@ -27,6 +28,7 @@ from zrun.decisions.root_cause.excerpt import excerpt, excerpt_of_own_error
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses, is_unresolved
 from zrun.decisions.views.cause import describe_cause
 from zrun.decisions.views.cost import incident_cost, rounded
+from zrun.decisions.views.hang_text import describe_position, describe_waiting
 from zrun.decisions.views.schema import IncidentDetail, IncidentEvidence, IncidentSummary
 
 WallClock = Callable[[float], str | None]
@@ -116,6 +118,8 @@ def incident_summary(
             "samples": _samples(failure, relevant_hang) if failure else None,
             "first_incident": incident.first_incident,
             "description": description,
+            "position": _position(incident),
+            "waiting": _waiting(incident),
             "details": details,
             "paths": _path_views(incident),
             "frames": _frames(failure) if failure else [],
@@ -142,6 +146,29 @@ def incident_summary(
         }
     )
     return view
+
+
+def _hang_in_question(incident: Incident) -> Suspected | None:
+    """Return the hang report if it describes the incident, and no error or disagreement has superseded it."""
+    is_hang = incident.verdict is None or incident.verdict.fault is FaultClass.HANG
+    return _relevant_hang_report(incident) if is_hang and not _path_views(incident) else None
+
+
+def _position(incident: Incident) -> str:
+    if (hang := _hang_in_question(incident)) is not None:
+        return describe_position(hang)
+    verdict = incident.verdict
+    if verdict is None or verdict.failure is None or verdict.paths:
+        return ""
+    failure = verdict.failure
+    # If the ranks had different batches, naming one would suggest that all have failed on it.
+    batches = {other.batch for other in incident.failures if other.rank in verdict.alike}
+    return (replace(failure, batch=None) if len(batches) > 1 else failure).describe_position()
+
+
+def _waiting(incident: Incident) -> str:
+    hang = _hang_in_question(incident)
+    return describe_waiting(hang, incident.failures) if hang is not None else ""
 
 
 def _failed_as_a_result(incident: Incident) -> list[int]:

@@ -13,7 +13,7 @@ from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import truncate
 from zrun.decisions.job.state import AttemptRecord, FindingRecord, Incident, Job
 from zrun.decisions.transitions import Stage
-from zrun.decisions.views.account import describe_skipped, itemize_cost, without_cause
+from zrun.decisions.views.account import describe_skipped, itemize_cost, state_cause, without_cause
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.cost import incident_cost
 from zrun.decisions.views.incidents import incident_summary
@@ -71,9 +71,11 @@ def _hang_notifications(job: Job, incident: Incident, now: float) -> Iterator[tu
         return
 
     word = "may be hung" if incident.suspicion else "is hung"
+    view = incident_summary(job, incident)
     facts = {"attempt": incident.attempt, "incident": incident.number}
-    text = f"{job.job} {word}: {incident.headline}"
-    yield incident.opened_at, Notification(f"hang-{incident.number}", "hang", _fit_length(text), facts)
+    details = {label: text for label, text in (("at", view["position"]), ("waiting", view["waiting"])) if text}
+    text = f"{job.job} {word}: {state_cause(view)}"
+    yield incident.opened_at, Notification(f"hang-{incident.number}", "hang", _fit_length(text), facts | details)
     if incident.suspicion and incident.closed_at is not None:
         text = f"{job.job}: {incident.resolution}"
         yield incident.closed_at, Notification(f"hang-{incident.number}-over", "hang", _fit_length(text), facts)
@@ -112,9 +114,11 @@ def _restart_notification(job: Job, previous: AttemptRecord, attempt: AttemptRec
         other for other in job.incidents if other.attempt == previous.number and not other.suspicion
     ]:
         incident = previous_faults[-1]
-        why = f" after {incident.headline}"
+        view = incident_summary(job, incident)
+        why = f" after {'a hang: ' if incident.fault is FaultClass.HANG else ''}{state_cause(view)}"
         recovered_s = incident.recovered_s
         facts |= {"recovered_s": recovered_s and round(recovered_s, 1), "steps_lost": incident.steps_lost}
+        facts["at"] = view["position"] or None
         facts["cost"] = itemize_cost(incident_cost(job, incident, pauses)) or None
 
     skipped = "".join(
@@ -133,8 +137,8 @@ def _end_notification(job: Job, ended_at: float) -> Notification:
         incident = incident_summary(job, job.incidents[number - 1])
         # The job's reason repeats the headline. They are split so that a long headline cannot push out the decision.
         decision = without_cause(job.reason, incident["headline"])
-        text = _fit_length(f"{job.job} {job.state}: {incident['headline']}", f": {decision}" if decision else "")
-        facts |= {"where": incident["where"], "next": next_step(job)}
+        text = _fit_length(f"{job.job} {job.state}: {state_cause(incident)}", f": {decision}" if decision else "")
+        facts |= {"where": incident["where"], "at": incident["position"] or None, "next": next_step(job)}
 
     facts["bad_loss"] = bad_losses_view(job)[-1]["text"] if job.bad_losses else None
     facts["skipped_batches"] = ", ".join(job.quarantined) or None

@@ -279,7 +279,11 @@ class IncidentFields(_FaultClassKey):
 
     # The explanation.
     description: NotRequired[str]
-    """The cause of a fault in one sentence, without ids and counters."""
+    """The cause in one sentence, without ids and counters. The console and every other view open with it."""
+    position: NotRequired[str]
+    """Where in the training the job was, as in `step 22, batch b-9acdd42cdc2d`."""
+    waiting: NotRequired[str]
+    """The ranks that a hang has kept waiting, as in `rank 1, in all_reduce #32`."""
     details: NotRequired[list[str]]
     """The reasons from `because` that say more than `description` does."""
     paths: NotRequired[list[PathStatus]]
@@ -546,10 +550,15 @@ class StallStatus(TypedDict):
     where: str | None
     activity: str
     text: str
+    position: NotRequired[str]
+    waiting: NotRequired[str]
+    """These two are as in an incident."""
     stalled_s: float
     usual_s: float
     ends_in_s: float | None
     ends_at: str | None
+    restarts: NotRequired[bool]
+    """A restart will follow at `ends_at`. It is false if none will, or if zrun cannot know that yet."""
     why_not_ended: str | None
     hint: str | None
 

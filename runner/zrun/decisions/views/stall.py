@@ -3,27 +3,24 @@
 from collections.abc import Mapping
 from typing import Final
 
-from zrun.core.strings.formatting import format_ranks, format_ranks_with, format_timestamp
+from zrun.core.strings.formatting import format_ranks_with, format_timestamp
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
 from zrun.decisions.hang.patience import is_adaptive
 from zrun.decisions.hang.stall import Stall
-from zrun.decisions.hang.stall_terms import LINK_CHECKS, Activity
+from zrun.decisions.hang.stall_terms import LINK_CHECKS
 from zrun.decisions.job.incidents.diagnosis import current_incident
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Job
+from zrun.decisions.root_cause.disagreement import list_paths
 from zrun.decisions.transitions import TRAINING, Stage
+from zrun.decisions.views.cause import describe_suspicion
+from zrun.decisions.views.hang_text import describe_pause, describe_position, describe_waiting
+from zrun.decisions.views.restart_forecast import will_restart
 from zrun.decisions.views.schema import StallStatus
 from zrun.wire.findings import Finding
 
 _START_STALLED: Final = "start-stalled"
-_ACTIVITIES: Final = {
-    Activity.IDLE: "it is idle",
-    Activity.BUSY: "it is busy",
-    Activity.WAITING: "it appears to wait on purpose",
-    Activity.STUCK: "a kernel or a link seems stuck",
-    Activity.LOCKED: "its loader worker is deadlocked",
-}
 
 
 def stall_view(
@@ -51,11 +48,14 @@ def stall_view(
         "ranks": list(event.ranks),
         "where": line,
         "activity": stall.activity.value,
-        "text": _describe(event, stall, incident.headline if incident is not None else "", line),
+        "text": _describe(job, event, line, is_suspected=incident is not None),
+        "position": describe_position(event, line),
+        "waiting": "; ".join(list_paths(event.paths)) or describe_waiting(event),
         "stalled_s": round(max(0.0, now - stall.began_at), 1),
         "usual_s": round(stall.usual_s, 1),
         "ends_in_s": None if ends_in_s is None else round(ends_in_s, 1),
         "ends_at": None if ends_in_s is None else format_timestamp(now_unix + ends_in_s, timespec="seconds"),
+        "restarts": ends_in_s is not None and will_restart(job, event, now),
         "why_not_ended": (reason or why_never(stall)) if ends_in_s is None else None,
         "hint": LINK_CHECKS if stall.in_first_collective else None,
     }
@@ -86,15 +86,8 @@ def _announced_deadline(job: Job, event: Suspected, stall: Stall) -> float:
     return min(timers + timeouts)
 
 
-def _describe(event: Suspected, stall: Stall, headline: str, line: str | None) -> str:
-    """`headline` is that of the stall's incident, or "" if it has none."""
-    activity = _ACTIVITIES.get(stall.activity) or f"it is blocked in {stall.blocked_in}"
-    if not headline:
-        state = activity.removeprefix("it is ") if stall.activity.is_work else "pausing"
-        place = f"phase {stall.phase}, at {line}" if line else f"phase {stall.phase}"
-        return f"{format_ranks_with(event.ranks, 'is', 'are')} {state} ({place})"
-
-    host = f"; the host of {format_ranks(event.ranks[:1])} is at {line}" if line and event.on_device else ""
-    if stall.in_first_collective:
-        activity = "the ranks have not connected"
-    return f"{headline}{host}; {activity}"
+def _describe(job: Job, event: Suspected, line: str | None, *, is_suspected: bool) -> str:
+    if not is_suspected:
+        return describe_pause(event, line)
+    sentence, _ = describe_suspicion(job, event)
+    return sentence

@@ -24,7 +24,14 @@ from zrun.client.lookup import INTERRUPTED, Target, as_shown
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FINAL, JobState
 from zrun.core.strings.formatting import format_list
-from zrun.decisions.views.account import describe_skipped, describe_stall, describe_wait, is_notable, without_cause
+from zrun.decisions.views.account import (
+    describe_skipped,
+    describe_stall,
+    describe_wait,
+    is_notable,
+    with_cause,
+    without_cause,
+)
 from zrun.decisions.views.decoding import StatusView, decode_status, last_attempt, last_incident
 from zrun.decisions.views.schema import NodeStatus, RankStatus
 
@@ -94,10 +101,11 @@ def _shortened(texts: list[str]) -> list[str]:
 def _title(view: StatusView) -> str:
     """Format the job, its state and the reason. A long reason omits the cause, which has a line of its own."""
     state = view["state"]
-    reason = view["reason"]
+    incident = last_incident(view)
+    reason = with_cause(view["reason"], incident)
     max_length = _MAX_LINE_LENGTH - len(f"{view['job']}  {state}  ")
     if len(reason) > max_length:
-        reason = without_cause(reason, last_incident(view)["headline"]) or reason
+        reason = without_cause(view["reason"], incident["headline"]) or reason
     painted = console.paint(state, console.STATE_STYLE.get(state, "bold"), sys.stdout)
     return f"{view['job']}  {painted}  {console.one_line(reason, max_length)}".rstrip()
 
