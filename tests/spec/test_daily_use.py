@@ -48,7 +48,7 @@ def test_cd_adds_to_workdir_and_leaves_python_where_it_was(load, tmp_path, monke
 @pytest.mark.parametrize(
     ("text", "advice"),
     [
-        ("run: t.py 2>&1 | tee log", "`zrun logs` prints it"),
+        ("run: t.py 2>&1 | tee log", "`zrun logs JOB` prints it"),
         ("run: t.py &", "--detach"),
         ("run: source env/bin/activate && python t.py", "put earlier commands in setup"),
         ("run: uv run --with rich t.py", "uv add"),

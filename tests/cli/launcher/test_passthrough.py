@@ -35,6 +35,7 @@ def test_a_signal_after_success_keeps_the_exit_code_and_the_output(capfd, start,
 
 def test_a_signal_ends_the_wait_for_blocked_output(capfd, start):
     streams = start()
+    streams.serve_job("toy", os.getpid())
     streams._process.send_signal(signal.SIGSTOP)
     assert finish_after_sigterm(streams) == Exit.OWN_FAILURE
-    assert "output may be missing" in capfd.readouterr().err
+    assert "the console process was killed; see `zrun logs toy`" in capfd.readouterr().err

@@ -75,7 +75,7 @@ function Warnings({ history, status }) {
     ...[...failed].map(([error, steps]) => `${steps.length > 1 ? "The saves of steps" : "The save of step"} ${[...new Set(steps)].join(", ")} failed: ${error}`),
     ...history.quarantined.slice(-5).map((entry) => entry.startsWith("sample ") ? `S${entry.slice(1).split("/")[0]} is replaced by another from now on.` : `Batch ${entry} is skipped from now on.`),
     ...status.warnings,
-    ...status.secrets_missing.map((name) => `The coordinator restarted and has no value for ${name}. Run zrun resume to supply it.`),
+    ...status.secrets_missing.map((name) => `The coordinator restarted and has no value for ${name}. Run zrun resume ${history.job} to supply it.`),
     ...status.left_behind.map((text) => `Left behind: ${text}`),
   ];
   const losses = (history.bad_losses ?? []).slice(-3);

@@ -157,7 +157,7 @@ class Viewer:
     def _start_supervisor(self, start: Callable[[], StartedSupervisor]) -> None:
         self._supervisor = start()
         if self.output_passthrough is not None:
-            self.output_passthrough.outlive_until(self._supervisor.pid)
+            self.output_passthrough.serve_job(self.target.job, self._supervisor.pid)
         self._is_announcement_held = self.join_listener is not None and not self.has_earlier_attempts
         wait_for_coordinator(self.target, self._supervisor, self._announce)
         self._state_lines.note_start(time.monotonic())

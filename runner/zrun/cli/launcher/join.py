@@ -130,7 +130,7 @@ def _serve(
         agent = _start_agent(spec, ranks.node, private_folder, variables, log)
         if display.output_passthrough is not None:
             # If this command exits early, the process that prints the output stays until the agent has exited too.
-            display.output_passthrough.outlive_until(agent.pid)
+            display.output_passthrough.serve_job(job.id, agent.pid)
 
         srun_task_signals = TaskSignals(ranks.node) if spec.is_task else None
         joined_agent = JoinedAgent(

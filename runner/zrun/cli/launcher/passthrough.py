@@ -26,6 +26,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import Proc, read_start_time
 from zrun.core.interpreters import own_command
 from zrun.core.ipc.console import address
+from zrun.core.strings.commands import add_job_id
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
 from zrun.launch.supervisor.waking import Waker
@@ -102,6 +103,7 @@ class Passthrough:
         name = f"zrun-console-{secrets.token_hex(8)}"
         self._control, child_end = socket.socketpair()
         self._attached = False
+        self._job = ""
         with child_end, socket.socket(socket.AF_UNIX) as listener:
             listener.bind(address(name))
             listener.listen()
@@ -141,9 +143,10 @@ class Passthrough:
                 self._attached = bool(self._control.recv(1, socket.MSG_DONTWAIT))
         return self._attached
 
-    def outlive_until(self, pid: int) -> None:
-        """If this command exits early, keep the console process for as long as `pid` lives."""
-        self._send({"job": pid})
+    def serve_job(self, job: str, pid: int) -> None:
+        """Name the job for messages. If this command exits early, keep the console process while `pid` lives."""
+        self._job = job
+        self._send({"job": pid, "job_id": job})
 
     def keep_awake(self, now: float) -> None:
         """Continue the process if it has long been suspended, since the ranks and this command wait for it."""
@@ -170,7 +173,8 @@ class Passthrough:
         self._control.close()
         # When it ends by itself, the process exits with 0, or with 1 if it has lost output.
         if self._process.returncode not in (0, 1):
-            console.say("zrun: output may be missing here, because the console process was killed; see `zrun logs`")
+            remedy = add_job_id("see `zrun logs`", self._job)
+            console.say(f"zrun: output may be missing here, because the console process was killed; {remedy}")
         return Exit.OWN_FAILURE if self._process.returncode and code == Exit.DONE else code
 
     def _send(self, request: dict[str, Any]) -> bool:

@@ -34,10 +34,12 @@ def find_root_cause(
     lost_nodes: Sequence[str] = (),
     *,
     ran_before: bool = False,
+    job: str = "",
 ) -> Verdict:
     """Return the verdict for an attempt's failures and lost nodes.
 
     `suspicion` is what the hang detector said of the attempt. `ran_before` means that the job has completed steps.
+    `job` is the id for any command that the headline suggests.
     """
     ordered = sorted(
         _newest_of_each(failures), key=lambda failure: (root_cause_weight(failure), failure.at, failure.rank)
@@ -55,12 +57,12 @@ def find_root_cause(
     if suspicion is not None and not suspicion.cleared and not _outweighs_hang(own_failure, suspicion, ordered):
         return hang_verdict(suspicion, ordered)
     if own_failure is not None:
-        return failure_verdict(own_failure, ordered, lost_nodes, ran_before=ran_before)
+        return failure_verdict(own_failure, ordered, lost_nodes, ran_before=ran_before, job=job)
     if lost_nodes:
         return lost_node_verdict(lost_nodes, ordered)
     if likeliest is None or root_cause_weight(likeliest) is Weight.OURS:
         return unknown_cause_verdict(ordered)
-    return secondary_only_verdict(ordered)
+    return secondary_only_verdict(ordered, job)
 
 
 def _is_within_limit(suspicion: Suspected) -> bool:

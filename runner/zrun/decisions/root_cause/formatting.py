@@ -13,6 +13,7 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import parse_figures
 from zrun.core.diagnosis.script_import import describe_import
 from zrun.core.diagnosis.user_code import format_call
+from zrun.core.strings.commands import add_job_id
 from zrun.core.strings.formatting import format_ranks, format_size
 from zrun.decisions.events import Suspected
 from zrun.decisions.root_cause.classify import Weight, lost_loader_worker, root_cause_weight, short_type, text_of
@@ -130,7 +131,7 @@ def format_mebibytes(count: int) -> str:
     return f"{count / (1 << 20):,.0f} MiB"
 
 
-def format_headline(failure: Failure) -> str:
+def format_headline(failure: Failure, job: str) -> str:
     if failure.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and failure.rank < 0:
         # The text before the first colon says who has failed, and is replaced by the node.
         return truncate_line(f"node {failure.node}: {failure.headline().partition(': ')[2]}")
@@ -143,17 +144,18 @@ def format_headline(failure: Failure) -> str:
     if failure.kind is FailureKind.OOM and not failure.exception:
         step = f" (step {failure.step})" if failure.step else ""
         return f"rank {failure.rank}: killed by the kernel, out of memory{step}"
-    return truncate_line(_shorten_error(failure.headline(), failure))
+    return truncate_line(_shorten_error(failure.headline(), failure, job))
 
 
-def _shorten_error(headline: str, failure: Failure) -> str:
+def _shorten_error(headline: str, failure: Failure, job: str) -> str:
     """Cut a long error message inside the headline, and keep the source line and step that follow the message."""
     message = failure.message or ""
     is_from_zrun = (failure.exception or "").startswith("zrun.")  # these end with what to do
     if not failure.exception or is_from_zrun or len(message) <= _LONG_ERROR_LENGTH:
         return headline
     start = message.partition("\n")[0][:_ERROR_START_LENGTH].rstrip()
-    return headline.replace(message, f"{start} … [see `zrun incidents`]")
+    pointer = add_job_id("see `zrun incidents`", job)
+    return headline.replace(message, f"{start} … [{pointer}]")
 
 
 def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:

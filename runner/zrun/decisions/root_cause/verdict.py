@@ -55,7 +55,7 @@ class Verdict:
 
 
 def failure_verdict(
-    cause: Failure, ordered: Sequence[Failure], lost_nodes: Sequence[str], *, ran_before: bool
+    cause: Failure, ordered: Sequence[Failure], lost_nodes: Sequence[str], *, ran_before: bool, job: str
 ) -> Verdict:
     """Blame `cause`, together with all ranks that have failed in the same way."""
     signature = failure_signature(cause)
@@ -75,7 +75,7 @@ def failure_verdict(
     if lost_nodes:
         reasons.append(f"node {', '.join(lost_nodes)} was also lost; the reported failure above takes precedence")
 
-    headline = _failure_headline(cause, alike, fault)
+    headline = _failure_headline(cause, alike, fault, job)
 
     # Kills from outside that hit different ranks are separate events, and must not look like a repeat.
     if cause.kind is FailureKind.SIGNALED and cause.signal in EXTERNAL_SIGNALS and len(alike) == 1:
@@ -95,9 +95,9 @@ def failure_verdict(
     )
 
 
-def _failure_headline(cause: Failure, alike: Sequence[Failure], fault: FaultClass) -> str:
+def _failure_headline(cause: Failure, alike: Sequence[Failure], fault: FaultClass, job: str) -> str:
     """Return the headline of `cause`, edited so that it holds for all the failures that are `alike`."""
-    headline = format_headline(cause)
+    headline = format_headline(cause, job)
     # If the ranks had different batches, naming one would suggest that all have failed on it.
     if any(failure.batch != cause.batch for failure in alike):
         headline = headline.replace(f", batch {cause.batch}", "")
@@ -158,12 +158,12 @@ def _as_evidence_of_hang(suspect: Failure, suspicion: Suspected) -> Failure:
     return suspect
 
 
-def secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
+def secondary_only_verdict(ordered: Sequence[Failure], job: str) -> Verdict:
     """Find the cause if the ranks report only lost peers or timeouts. Such failures have the weight ECHO."""
     secondary = [failure for failure in ordered if root_cause_weight(failure) is Weight.ECHO]
     first = secondary[0]
     if is_collective_timeout(first):
-        return _timeout_verdict(secondary, ordered)
+        return _timeout_verdict(secondary, ordered, job)
 
     others = [failure for failure in ordered if failure is not first]
     reasons = (
@@ -171,10 +171,10 @@ def secondary_only_verdict(ordered: Sequence[Failure]) -> Verdict:
         "the lost peer left no exit code or error report",
         *describe_secondary_failures(others, since=first.at),
     )
-    return _first_to_notice_verdict(first, ordered, FaultClass.CRASH, reasons)
+    return _first_to_notice_verdict(first, ordered, FaultClass.CRASH, reasons, job)
 
 
-def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure]) -> Verdict:
+def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure], job: str) -> Verdict:
     """Blame the ranks for which the `secondary` ones have waited until their collective timed out."""
     first = secondary[0]
     waiting = format_ranks(failure.rank for failure in secondary)
@@ -186,7 +186,8 @@ def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure]) -
         failure for failure in ordered if root_cause_weight(failure) is Weight.OURS and failure.collective is None
     ]
     if not absent:
-        return _first_to_notice_verdict(first, ordered, FaultClass.HANG, (f"{waited}; no rank is known to have died",))
+        reason = f"{waited}; no rank is known to have died"
+        return _first_to_notice_verdict(first, ordered, FaultClass.HANG, (reason,), job)
 
     culprit = absent[0]
     place = f" ({format_call(culprit.where, find_call(culprit))})" if culprit.where else ""
@@ -211,7 +212,7 @@ def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure]) -
 
 
 def _first_to_notice_verdict(
-    first: Failure, ordered: Sequence[Failure], fault: FaultClass, reasons: tuple[str, ...]
+    first: Failure, ordered: Sequence[Failure], fault: FaultClass, reasons: tuple[str, ...], job: str
 ) -> Verdict:
     """Name the rank that noticed the fault first, because nothing shows which rank has caused it."""
     return Verdict(
@@ -219,7 +220,7 @@ def _first_to_notice_verdict(
         rank=first.rank,
         node=first.node,
         failure=first,
-        headline=format_headline(first),
+        headline=format_headline(first, job),
         because=reasons,
         followed=_ranks(failure for failure in ordered if failure is not first),
         alike=(first.rank,),

@@ -132,6 +132,7 @@ class ConsoleProcess:
             if "say" in request:
                 self._work.put((partial(self._router.say, request["say"].encode(errors="backslashreplace")), 0))
             self._job_pid = request.get("job", self._job_pid)
+            self._router.job = request.get("job_id", self._router.job)
             self._ending = request.get("end", self._ending)
 
     def _limit_backlog(self) -> None:

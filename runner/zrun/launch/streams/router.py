@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.ipc.console import STDERR, Source
+from zrun.core.strings.commands import add_job_id
 from zrun.formats.logs.markers import partial_marker_length, split_at_messages, strip_markers
 from zrun.launch.streams.layout import NAMES, Layout
 
@@ -48,6 +49,8 @@ class Router:
     """
 
     def __init__(self, layout: Layout, *, merged: bool) -> None:
+        self.job = ""
+        """The job's id for messages, once the command has named it."""
         self._layout = layout
         self._merged = merged  # whether our stdout and stderr are the same file or terminal
         self._terminals = {stream for stream in NAMES if os.isatty(stream)}
@@ -148,7 +151,8 @@ class Router:
             if not is_users_choice and target not in self._failed_targets:
                 self._failed_targets.add(target)
                 name = NAMES[target] if isinstance(target, int) else target
-                self.say(os.fsencode(f"zrun: output is lost: cannot write {name}: {error.strerror}; see `zrun logs`"))
+                remedy = add_job_id("see `zrun logs`", self.job)
+                self.say(os.fsencode(f"zrun: output is lost: cannot write {name}: {error.strerror}; {remedy}"))
 
     def _open(self, path: str) -> int:
         if path not in self._files:

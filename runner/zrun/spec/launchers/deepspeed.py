@@ -15,8 +15,8 @@ from zrun.spec.syntax.problem import Wrong, quoted
 _IGNORED: Final = {
     **dict.fromkeys(("master-addr", "master-port", "node-rank"), "zrun connects the ranks itself, on a free port"),
     **dict.fromkeys(("launcher", "no-ssh", "no-ssh-check", "force-multi"), "`zrun launch --on` selects the backend"),
-    **dict.fromkeys(("enable-each-rank-log", "log-level", "quiet"), "see `zrun logs`"),
-    "save-pid": "use `zrun status` and `zrun stop`",
+    **dict.fromkeys(("enable-each-rank-log", "log-level", "quiet"), "see `zrun logs JOB`"),
+    "save-pid": "use `zrun status JOB` and `zrun stop JOB`",
 }
 _REFUSED: Final = {
     "autotuning": "tune with deepspeed first, then run the resulting configuration",

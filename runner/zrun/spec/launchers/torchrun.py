@@ -33,18 +33,18 @@ RENDEZVOUS: Final = (
     "local-addr",
 )
 """These apply when the same command runs on every node."""
-_LOGS: Final = "every rank's output is stored in the run directory; see `zrun logs`"
+_LOGS: Final = "every rank's output is stored in the run directory; see `zrun logs JOB`"
 _IGNORED: Final = {
     **dict.fromkeys(RENDEZVOUS, "zrun connects the ranks itself, on a free port"),
     **dict.fromkeys(
         ("log-dir", "redirects", "tee", "logs-specs", "local-ranks-filter", "log-line-prefix-template"), _LOGS
     ),
-    **dict.fromkeys(("duplicate-stdout-filters", "duplicate-stderr-filters"), "use `zrun logs --grep`"),
+    **dict.fromkeys(("duplicate-stdout-filters", "duplicate-stderr-filters"), "use `zrun logs JOB --grep`"),
     "monitor-interval": "zrun notices a rank's exit immediately",
     "exit-barrier-timeout": "zrun waits for the ranks of all nodes; see watchdog.exit",
     "start-method": "every rank is a new process",
     "run-path": "the script runs as __main__ in any case",
-    "event-log-handler": "see `zrun events`",
+    "event-log-handler": "see `zrun events JOB`",
     "role": "all ranks have the role `default`",
     "signals-to-handle": "INT stops the job, and the signals in preempt.signals preempt it",
 }

@@ -54,7 +54,7 @@ def _advise_on_operator(word: str) -> str:
     elif word.endswith("&"):
         advice = "remove it, and use `zrun launch --detach`"
     elif ">" in word or word.startswith("|") or word.endswith("|tee"):
-        advice = "remove the redirection: all output is kept, and `zrun logs` prints it"
+        advice = "remove the redirection: all output is kept, and `zrun logs JOB` prints it"
     else:
         advice = "move the command into a shell script"
     return f"{advice}. If it is an argument for the script, put it in quotes"

@@ -50,7 +50,7 @@ def _on_popen(_event: str, arguments: tuple[Any, ...]) -> None:
         return
 
     if any(word.startswith("--enable_each_rank_log=") and not word.endswith("=None") for word in sys.argv):
-        warn("--enable_each_rank_log is ignored; `zrun logs` shows the output of each rank")
+        warn("--enable_each_rank_log is ignored; each rank's output is stored in the run directory")
     run_and_exit(launch, {name: value for name, value in variables.items() if name not in env.TORCHRUN})
 
 

@@ -13,7 +13,6 @@ from typing import Final
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
-from zrun.core.strings.commands import add_job_id
 from zrun.core.strings.formatting import format_duration
 from zrun.decisions.hang.earlier_stalls import is_same_step
 from zrun.decisions.job.context import EventContext
@@ -53,10 +52,11 @@ def confirm_incident(context: EventContext, failures: Sequence[Failure], lost_no
         incident.stood_s = context.now - incident.opened_at
 
     lost_nodes = [lost_node] if lost_node else []
-    verdict = find_root_cause(failures, hang_report, lost_nodes, ran_before=_ran_before(context.job))
+    verdict = find_root_cause(
+        failures, hang_report, lost_nodes, ran_before=_ran_before(context.job), job=context.job.job
+    )
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
     verdict = attribute_to_paths(verdict, failures, hang_report, None)  # the ranks may have run different code
-    verdict = replace(verdict, headline=add_job_id(verdict.headline, context.job.job))
     has_cause = verdict.failure is not None or verdict.fault is FaultClass.OOM
     headline = summary if summary and not has_cause else _headline(context.job, verdict)
 
@@ -79,7 +79,9 @@ def update_verdict(context: EventContext) -> None:
         return  # a planned departure stays a preemption, and has no root cause to find
 
     failures = _failures_to_judge(context.job, incident)
-    verdict = find_root_cause(failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job))
+    verdict = find_root_cause(
+        failures, incident.suspected, incident.lost_nodes, ran_before=_ran_before(context.job), job=context.job.job
+    )
     if verdict.fault is FaultClass.NODE and len(incident.lost_nodes) > 1 and lost_coordinator(context.job):
         # Slurm's requeue also ends the agents of healthy nodes, and no coordinator has seen which one failed.
         nodes = ", ".join(incident.lost_nodes)
@@ -90,7 +92,6 @@ def update_verdict(context: EventContext) -> None:
     verdict = _reclassify(context.job, verdict, incident.lost_nodes, incident.failures)
     verdict = attribute_to_paths(verdict, failures, incident.suspected, incident.roll)
     verdict = _recognize_same_hang(context.job, incident, verdict)
-    verdict = replace(verdict, headline=add_job_id(verdict.headline, context.job.job))
 
     if verdict != incident.verdict:
         incident.verdict = verdict
