@@ -3,6 +3,7 @@
 import pytest
 from tests.decisions.playbook import After, fails, goes_on, raised, running, spec_of
 
+from zrun.decisions.views.status import job_view, verdict_view
 from zrun.spec.job import Data
 
 
@@ -52,3 +53,25 @@ def test_the_limit_ends_the_job():
 def test_zero_turns_it_off(field):
     job = after(bad(61), bad(61), **{field: 0})
     assert (job.has_ended, job.quarantined) == (True, [])
+
+
+def twice_on(step, indices, **facts):
+    return [bad(step, data={"samples": "some", "indices": indices, "usual_size": None}, **facts)] * 2
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "exception", "is_named"),
+    [
+        pytest.param([4, 137], [137, 9], "IndexError", True, id="one in common"),
+        pytest.param([4, 137], [137, 4], "IndexError", False, id="two in common"),
+        pytest.param([4, 137], [8, 9], "IndexError", False, id="none in common"),
+        pytest.param([137], [], "IndexError", False, id="unknown samples"),
+        pytest.param([137], [137, 9], "KeyError", False, id="another error"),
+    ],
+)
+def test_the_only_sample_that_skipped_steps_share_is_named(first, second, exception, is_named):
+    job = after(*twice_on(61, first), *twice_on(70, second, exception=exception))
+    remark = "sample 137 is the only one in every batch that was skipped for IndexError at train.py:10"
+    assert job.quarantined == ["s000061", "s000070"]
+    assert job_view(job, 1000.0, {})["warnings"] == [remark] * is_named
+    assert verdict_view(job)["skipped_data"]["s000070"].endswith(f"; {remark}") is is_named

@@ -39,6 +39,7 @@ from zrun.decisions.views.schema import (
     RestartBudget,
     RiskStatus,
 )
+from zrun.decisions.views.skipped_data import name_shared_samples, skipped_data_view
 from zrun.decisions.views.standstill import ADVANCING, Standstill, seconds_since
 from zrun.decisions.views.time import time_view
 
@@ -80,6 +81,7 @@ def job_view(
     # The attempt before the latest counts too, because a restart may follow within one poll of the console.
     cut_attempts = [attempt for attempt in job.attempts[-2:] if attempt.cleanup_cut]
     warnings += [f"attempt {attempt.number}: {attempt.cleanup_cut}" for attempt in cut_attempts]
+    warnings += name_shared_samples(job).values()
 
     return {
         **_shared_keys(
@@ -188,7 +190,7 @@ def _shared_keys(
         "findings": findings_view(job),
         "time": time_view(job_account(accounts)) if accounts else None,
         # The first is what zrun skips because it has caused faults. The second is what the user has asked to skip.
-        "skipped_data": {entry: data for entry, data in job.skipped_data.items() if entry in job.quarantined},
+        "skipped_data": skipped_data_view(job),
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
     }
