@@ -12,8 +12,8 @@ expect.set_options(timeout=60_000)
 
 def test_risks_appear_live_once_each_and_as_text(tmp_path, open_page):
     risks = [
-        ResumeRisk("unsaved-attribute", "model.temperature changed but is not saved", "register it as a buffer"),
-        ResumeRisk("source-changed", "<img src=x>.py changed since attempt 1", "restore <b>the file</b>"),
+        ResumeRisk("state-not-saved", "model.temperature changed but is not saved", "register it as a buffer"),
+        ResumeRisk("code-changed", "<img src=x>.py changed since attempt 1", "restore <b>the file</b>"),
     ]
     with closing(Show(tmp_path, sizes=(2, 2))) as show:
         page = open_page(show.begin(), f"#/{show.job}")
@@ -22,6 +22,8 @@ def test_risks_appear_live_once_each_and_as_text(tmp_path, open_page):
         expect(card).to_have_count(0)
         for node in show.nodes:
             node.acts[show.job].risks = risks
-        expect(card.get_by_role("listitem")).to_have_text([risk.code + risk.what + risk.hint for risk in risks])
+        consequences = ["a resume would lose part of the state", "the job continues with other code or settings"]
+        texts = [f"{risk.code}{start}: {risk.what}{risk.hint}" for risk, start in zip(risks, consequences, strict=True)]
+        expect(card.get_by_role("listitem")).to_have_text(texts)
         expect(card.locator("img, b")).to_have_count(0)
         page.close()

@@ -25,7 +25,7 @@ def test_a_risk_reported_just_before_exit(make_job, strict, exit_code):
     (risk,) = job.verdict["resume_risks"]
     assert (risk["code"], risk["hint"], job.verdict["attempt"]) == ("example-risk", "save it", 1)
     assert json.loads(job.zrun("status", "--json").stdout)["resume_risks"] == [risk]
-    assert f"  resume risk [example-risk]: {risk['what']}\n" in job.zrun("status").stdout
-    assert job.output().count("zrun: resume risk [example-risk]") == 1
+    assert f"  a resume may not be exact; resume risk [example-risk]: {risk['what']}\n" in job.zrun("status").stdout
+    assert job.output().count("zrun: a resume may not be exact; resume risk [example-risk]") == 1
     assert SECRET not in job.output()
     assert [path for path in job.run_dir.rglob("*") if path.is_file() and SECRET.encode() in path.read_bytes()] == []

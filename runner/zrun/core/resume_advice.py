@@ -22,6 +22,9 @@ _SAME: Final = re.compile(
     r"(?:, with (?P<added>--resume=.*?) right after `zrun`| to resume(?:, without --fresh)?)?"
 )
 """Matches what `repeat_command` returns for one node. `added` has the options that the user must add."""
+_PRESENT_VALUE: Final = ", now `"
+"""Introduces the only part of the advice on `restart.args` that changes with each save."""
+_OTHER_PLACEHOLDERS: Final = {"{dir}": "folder", "{step}": "number"}
 
 
 def same_command(nodes: int) -> str:
@@ -62,33 +65,52 @@ def spell_restart_args(arguments: str, *, is_command: bool) -> str:
     return prefix + shlex.quote(arguments)
 
 
-def advise_on_older_load(*, has_restart_args: bool, is_command: bool) -> str:
+def _explain_placeholder(checkpoint: str) -> str:
+    """`checkpoint` is the present value of {checkpoint}, or "" if that is unknown."""
+    value = f"{_PRESENT_VALUE}{checkpoint}`" if checkpoint else ""
+    return f"In those arguments, {{checkpoint}} stands for the newest save{value}."
+
+
+def pattern_of_advice(advice: str) -> str:
+    """Return a regular expression that matches this advice with any value of {checkpoint}."""
+    constant_part, introduction, _ = advice.partition(_PRESENT_VALUE)
+    return re.escape(constant_part + introduction) + (r"[^`]*`\." if introduction else "")
+
+
+def advise_on_older_load(checkpoint: str, *, has_restart_args: bool, is_command: bool) -> str:
     """Say what makes a script load its newest save, if it has loaded an older one."""
     restart_args = "--restart-args" if is_command else "restart.args"
     if has_restart_args:
         return f"Check that {restart_args} makes the script load its newest checkpoint."
     return (
         "If a setting names that checkpoint, have the script look for its newest one, or pass {checkpoint} in "
-        f"{restart_args}; see docs/reference/other-scripts.md."
+        f"{restart_args}; see docs/reference/other-scripts.md. {_explain_placeholder(checkpoint)}"
     )
 
 
-def advise_on_unused_save(example: str, setting: str, *, has_restart_args: bool, is_command: bool) -> str:
+def advise_on_unused_save(
+    example: str, setting: str, checkpoint: str, *, has_restart_args: bool, is_command: bool
+) -> str:
     """Say what makes a script resume from its save.
 
     `example` is a value for `restart.args` in the form that the script's parser has shown. Without one, `setting` may
-    be the name by which the script seems to resume.
+    be the name by which the script seems to resume. `checkpoint` is the present value of {checkpoint}, if known.
     """
     restart_args = "--restart-args" if is_command else "restart.args"
     if has_restart_args:
         return f"Check that {restart_args} makes the script load its checkpoint."
     if example:
         spelled = spell_restart_args(example, is_command=is_command)
-        return f"If the script needs an option to resume, name it, as in {spelled}."
+        advice = f"If the script needs an option to resume, name it, as in {spelled}."
+        for placeholder, meaning in _OTHER_PLACEHOLDERS.items():
+            if placeholder in example:
+                advice += f" {placeholder} stands for the newest save's {meaning}."
+        return f"{advice} {_explain_placeholder(checkpoint)}" if "{checkpoint}" in example else advice
     if setting:
         return (
             f"The script may resume through its setting `{setting}`. If so, put what you would type for that into "
-            f"{restart_args}; see docs/reference/other-scripts.md."
+            f"{restart_args}, with any setting that names the checkpoint; see docs/reference/other-scripts.md. "
+            f"{_explain_placeholder(checkpoint)}"
         )
     return (
         "zrun has found no resume option. If the script has no code for resuming, add a Session; "

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.diagnosis.risk_consequences import describe_risk
 from zrun.core.strings.formatting import format_duration, format_list, truncate
 from zrun.drill.answer import Answer, Resume
 from zrun.drill.compare import (
@@ -228,7 +229,7 @@ def _explain(report: Report) -> list[str]:
             )
 
     risks = report.disturbed.verdict.get("resume_risks") or []
-    return lines + [f"resume risk [{risk['code']}]: {risk['what']}" for risk in risks]
+    return lines + [describe_risk(risk["code"], risk["what"]) for risk in risks]
 
 
 def _seconds(value: float | None) -> str:

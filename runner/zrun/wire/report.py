@@ -124,6 +124,8 @@ class ScriptSave(msgspec.Struct, frozen=True):
     """A checkpoint from before this job, which the script has read before step 1."""
     setting: str = ""
     """The name by which the script seems to resume, if zrun knows neither a way nor `arguments`."""
+    checkpoint: str = ""
+    """What {checkpoint} in `restart.args` would be, if known. It may be a file inside `path`."""
 
 
 class Protection(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from zrun.decisions.views.status import verdict_view
 from zrun.wire.risks import ResumeRisk
 
 DIFFERED = "after the resume from out/40.pt, 4 of 4 tensors differ; that checkpoint is preserved in preserved/40.pt"
+LOST = "the resume did not restore the trained weights"
 
 
 def restart_with(*risks):
@@ -22,13 +23,13 @@ def lines_of(play):
 def test_a_success_says_first_that_the_weights_differed():
     play = restart_with(("weights-differ", DIFFERED), ("weights-differ", "a later resume"))
     title, *rest = lines_of(play.given(heard("a", "finished", 2)))
-    assert f"SUCCEEDED: {DIFFERED}; every rank ended" in title
-    assert not [line for line in rest if "differ;" in line or "may not be exact" in line]
+    assert f"SUCCEEDED: {LOST}: {DIFFERED}; every rank ended" in title
+    assert not [line for line in rest if "differ;" in line or line.startswith("  risks")]
 
 
 def test_another_end_has_a_row_for_it():
     play = restart_with(("weights-differ", DIFFERED)).given(asks("stop"), heard("a", "idle", 2), After(5.0))
-    assert f"  differs   {DIFFERED}" in lines_of(play)
+    assert f"  differs   {LOST}: {DIFFERED}" in lines_of(play)
 
 
 def test_the_files_of_an_ended_restart_are_named():
@@ -38,5 +39,13 @@ def test_the_files_of_an_ended_restart_are_named():
         ("edited-training", "train.py changed"), ("files-put-back", put_back), ("files-not-put-back", appended)
     )
     lines = lines_of(play.given(heard("a", "idle", 2), After(5.0)))
-    assert f"FAILED: resume risk [edited-training]: train.py changed; {put_back}; not retried" in lines[0]
+    risk = "the restart would run another training; resume risk [edited-training]"
+    assert f"FAILED: {risk}: train.py changed; {put_back}; not retried" in lines[0]
     assert f"  files     {appended}" in lines
+
+
+def test_the_verdict_sums_up_other_risks_by_their_consequences():
+    play = restart_with(("generators-differ", "a"), ("optimizer-differs", "b"), ("optimizer-differs", "c"))
+    consequences = "the resume did not restore the optimizer; the resume has changed the random numbers"
+    summary = f"  risks     {consequences} (3 found: see `zrun status {play.job.job}`)"
+    assert summary in lines_of(play.given(heard("a", "finished", 2)))

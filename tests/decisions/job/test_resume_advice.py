@@ -5,6 +5,7 @@ from tests.decisions.playbook import After, asks, fails, heard, killed, running,
 
 from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.verdict import format_verdict
+from zrun.core.resume_advice import advise_on_unused_save
 from zrun.decisions.events import RiskReported, ScriptSaved
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import verdict_view
@@ -43,3 +44,20 @@ def test_the_console_gives_the_advice_in_its_first_message_only():
     first, second = (f"{start} {status['resume_point']['advice']}" for start in ("A fault.", "A risk."))
     notice = ResumeNotice()
     assert [notice.without_repeated_advice(text, status) for text in (first, second)] == [first, "A risk."]
+
+
+@pytest.mark.parametrize("known", [{"setting": "resume_from_checkpoint"}, {"arguments": "--load {checkpoint}"}])
+def test_the_advice_explains_the_placeholder_with_its_value(known):
+    save = ScriptSave(20, "/out/epoch_0", resumable=False, checkpoint="/out/epoch_0/model.pt", **known)
+    advice = stopped(command().given(ScriptSaved(1, save)))["resume_point"]["advice"]
+    assert advice.endswith("{checkpoint} stands for the newest save, now `/out/epoch_0/model.pt`.")
+
+
+def test_a_newer_save_does_not_make_the_advice_new():
+    first, second = (
+        advise_on_unused_save("", "go", path, has_restart_args=False, is_command=True) for path in ("/a.pt", "/b.pt")
+    )
+    status = {"resume_point": {"advice": first}}
+    notice = ResumeNotice()
+    texts = [f"A fault. {first}", f"A risk. {second} More."] * 2
+    assert [notice.without_repeated_advice(text, status) for text in texts] == [texts[0], "A risk. More."] * 2

@@ -190,7 +190,7 @@ def test_an_export_counts_once_the_script_has_resumed_from_it():
 
 
 def test_a_way_to_resume_is_not_called_untried_once_it_has_worked():
-    save = saved(20, how="by setting its --resume, which is untried so far")
+    save = saved(20, how="by setting its --resume (untried)")
     assert resume_point_view(restart(protected(), save, resumed=20).job, 0)["how"] == "as the last restart did"
 
 
@@ -305,7 +305,7 @@ def test_a_destroyed_checkpoint_is_not_promised_and_the_verdict_says_what_happen
     assert verdict["resume_point"]["obstacle"] == "destroyed"
     assert verdict["saved"] is None
     text = " ".join(" ".join(format_verdict(decode_status(verdict), "/run")).split())
-    assert "lost why" in text
+    assert "lost the saved progress is lost: why" in text
     assert "next a fault has destroyed the script's only checkpoint" in text
 
 

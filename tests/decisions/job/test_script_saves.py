@@ -113,7 +113,7 @@ def test_a_job_that_started_over_says_so_and_counts_on_no_save():
     text = "\n".join(format_verdict(decode_status(verdict), "/run"))
     assert "attempt 2 started over from step 1" in text
     assert "the script would start over. zrun has found no resume option" in text
-    assert "may not be exact" not in text
+    assert "\n  risks " not in text
 
 
 def test_a_job_that_went_back_behind_its_newest_save_is_promised_no_step():

@@ -95,7 +95,7 @@ def test_a_final_model_that_replaces_the_checkpoint_is_reported(start, monkeypat
 
 
 SWITCH = ("--from_resume", {"type": int, "choices": (0, 1), "default": 0})
-UNTRIED = ", which is untried so far"
+UNTRIED = " (untried)"
 
 
 def terms(attempt, *keys):
@@ -257,3 +257,18 @@ def test_a_distributed_checkpoint_is_named_by_its_folder(start):
     attempt = start(1).train(3)
     dcp.save(attempt.model.state_dict(), checkpoint_id="step-3")
     assert terms(attempt.train(2), "path") == [(str(Path.cwd() / "step-3"),)]
+
+
+@pytest.mark.parametrize(("folder", "value"), [("out", "out/model-4.pt"), ("step-{step}", "step-4")])
+def test_a_save_reports_the_value_that_a_restart_gets_for_the_placeholder(start, folder, value):
+    Path("out").mkdir()
+    attempt = start(1)
+    for step in (2, 4):
+        attempt.train(2)
+        place = Path(folder.format(step=step))
+        place.mkdir(exist_ok=True)
+        torch.save(attempt.model.state_dict(), place / f"model-{step}.pt")
+        torch.save(attempt.optimizers[0].state_dict(), place / f"optimizer-{step}.pt")
+    reported = attempt.train(2).of(RankEventKind.SCRIPT_SAVED, "checkpoint")[-1]
+    start(2)
+    assert reported == hooks.installed_tracker().handover.newest.path == str(Path.cwd() / value)

@@ -228,7 +228,7 @@ class Handover:
             return "zrun passes the script no checkpoint, because its process group has ranks outside this job."
         is_command = self._rank.settings.torchrun_form
         if self._rank.settings.restart_args:
-            return advise_on_unused_save("", "", has_restart_args=True, is_command=is_command)
+            return advise_on_unused_save("", "", "", has_restart_args=True, is_command=is_command)
         if self.uses_framework():
             return (
                 "zrun resumes Trainer and Lightning by itself, but could not use this checkpoint. "
@@ -242,8 +242,9 @@ class Handover:
         if self._is_export_refused() or (is_export and not self.suggested_restart_args):
             return "That save holds no optimizer state. Have the script save and load all that it needs to resume."
         setting = resume_names.guess_setting()
+        checkpoint = self.newest.path if self.newest is not None else ""
         return advise_on_unused_save(
-            self.suggested_restart_args, setting, has_restart_args=False, is_command=is_command
+            self.suggested_restart_args, setting, checkpoint, has_restart_args=False, is_command=is_command
         )
 
     # The script's workers

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
+from zrun.core.diagnosis.risk_consequences import describe_risk
 from zrun.core.diagnosis.risks import ONLY_REPORTED, ResumeRiskError
 from zrun.core.guard import Guard
 from zrun.core.host.private_files import open_append
@@ -238,7 +239,7 @@ class RankContext:
             self._risks.add((code, what))
             self.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=hint)
             if self.event_writer is None:  # no launcher will print it
-                _print(f"resume risk [{code}]: {what}\n  {hint}")
+                _print(f"{describe_risk(code, what)}\n  {hint}")
         if self.settings.strict and code not in ONLY_REPORTED:
             raise ResumeRiskError(what, hint)
 

@@ -8,7 +8,7 @@ export function Risks() {
   const risks = jobHistory.value.resume_risks;
   if (!risks.length) return null;
   return html`<section class="card risks" aria-labelledby="risks">
-    <header><h2 id="risks">Resume risks</h2><span class="dim">${risks.length} found. A resumed job may differ from an uninterrupted one.</span></header>
+    <header><h2 id="risks">Resume risks</h2><span class="dim">${risks.length} found</span></header>
     <ul tabindex="0" aria-labelledby="risks">${risks.map(({ code, what, hint }) => html`
       <li><code>${code}</code><p>${plain(what)}</p>${hint && html`<p class="dim">${plain(hint)}</p>`}</li>`)}</ul></section>`;
 }

@@ -324,7 +324,7 @@ class Viewer:
         for text in collect_notices(status):
             self._display.say_once(self._resume_notice.without_repeated_advice(text, status))
         if resume_notice := self._resume_notice.update(status, now):
-            self._display.message(self._resume_notice.without_repeated_advice(resume_notice, status))
+            self._display.message(resume_notice)
         if self._display.rank_lines is not None:
             for line in self._display.rank_lines.tail_failed_ranks(status["incidents"]):
                 self._display.show_line(line, "red")

@@ -8,10 +8,13 @@ resume from. It contains two more points, `after_node_loss` and `after_allocatio
 all. A snapshot survives the loss of its node only if it has a *mirror*, a copy on another node.
 """
 
+import re
 from typing import Final
 
+from zrun.core.resume_advice import pattern_of_advice
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
+from zrun.core.strings.formatting import format_duration
 from zrun.decisions.views.decoding import last_attempt
 from zrun.decisions.views.schema import JobStatus, ResumePointStatus
 
@@ -19,37 +22,51 @@ _FIRST_STEPS: Final = 3
 _REREAD_GROWTH_FACTOR: Final = 10
 """A resume may have to read data again to reach its position, which takes `reread_s`.
 
-The line is repeated whenever that time has grown by this factor.
+The console says so whenever that time has grown by this factor.
 """
 _SETTLE_S: Final = 2.0
 """zrun needs a few steps to find a loop and to take its first snapshot, and the agent a moment to report that."""
+_FIRST_SAVE_S: Final = 10.0
+"""A job that saves or ends this soon need not be told that it has no save yet."""
+_WITHOUT_SAVE: Final[dict[str | None, str]] = {
+    Obstacle.NO_CHECKPOINT: "zrun has seen no save yet",
+    Obstacle.NO_OPTIMIZER: "zrun sees no torch optimizer, and saves nothing",
+}
+"""Short reasons for the console. `zrun status` has the full text, with the exceptions that "probably" stands for."""
 
 
 class ResumeNotice:
-    """Gives one line after the first steps, and another whenever `_kind_of` the resume point has changed."""
+    """Gives one message after the first steps, and another whenever `_kind_of` the resume point has changed."""
 
     def __init__(self) -> None:
         self._shown_kind: tuple[object, ...] | None = None
         self._latest_kind: tuple[object, ...] | None = None
         self._latest_kind_since = 0.0
+        self._latest_kind_step = 0
         self._shown_reread_s = 0
-        self._first_text_by_advice: dict[str, str] = {}
+        self._given_advice: set[str] = set()
+        """The patterns of the advice that the console has shown."""
+        self._shortened_texts: dict[str, str] = {}
 
     def without_repeated_advice(self, text: str, status: JobStatus) -> str:
-        """Leave a resume point's advice only in the first message that has it, be that a risk or a line from here."""
+        """Take out of a notice, such as a risk, any advice on resuming that an earlier message has given."""
+        # Each status repeats the risks. A text must come out the same each time, or it would be shown again.
+        if text not in self._shortened_texts:
+            shortened = text
+            for pattern in self._given_advice:
+                shortened = re.sub(f" {pattern}", "", shortened)
+            self._shortened_texts[text] = shortened
+
         point = status["resume_point"]
-        if point is not None and point["advice"] and point["advice"] in text:
-            self._first_text_by_advice.setdefault(point["advice"], text)
-        for advice, first_text in self._first_text_by_advice.items():
-            if text != first_text:
-                text = text.replace(f" {advice}", "")
-        return text
+        if point is not None and point["advice"] and re.search(pattern := pattern_of_advice(point["advice"]), text):
+            self._given_advice.add(pattern)
+        return self._shortened_texts[text]
 
     def update(self, status: JobStatus, now: float) -> str | None:
-        """Return the line to print for this status, if one is due."""
+        """Return the message to print for this status, if one is due."""
         point = status["resume_point"]
         # Under `--observe`, zrun resumes nothing, so there is nothing to say.
-        if point is None or point["obstacle"] == Obstacle.OBSERVED or not _has_trained(status):
+        if point is None or point["obstacle"] == Obstacle.OBSERVED:
             self._latest_kind = None
             return None
 
@@ -57,16 +74,33 @@ class ResumeNotice:
         if kind != self._latest_kind:
             self._latest_kind = kind
             self._latest_kind_since = now
-        # Every job lacks a snapshot or a mirror for a moment. That is worth a line only if it lasts.
-        is_settling = _may_improve_soon(point) and now - self._latest_kind_since < _SETTLE_S
-        reread_s = point.get("reread_s", 0)
-        is_news = kind != self._shown_kind or reread_s > _REREAD_GROWTH_FACTOR * self._shown_reread_s
-        if is_settling or not is_news:
+            self._latest_kind_step = status["step"]
+        # No step follows the save with which a script ends. Without counted steps, there is none to wait for.
+        has_gone_on = not status["step"] or status["step"] > self._latest_kind_step
+        if not _has_trained(status) or not has_gone_on or now - self._latest_kind_since < _settling_time_s(point):
             return None
 
-        self._shown_reread_s = reread_s
-        self._shown_kind = kind
-        return "; ".join([describe_resume_point(point, "a fault now would make the job"), *describe_losses(point)])
+        reread_s = point.get("reread_s", 0)
+        if kind != self._shown_kind:
+            self._shown_kind = kind
+            self._shown_reread_s = reread_s
+            return "\n  ".join([_headline(point), *describe_losses(point), *self._new_advice(point)])
+        if reread_s > _REREAD_GROWTH_FACTOR * self._shown_reread_s:
+            self._shown_reread_s = reread_s
+            return f"a resume would now read the data again for about {format_duration(reread_s)}"
+        return None
+
+    def _new_advice(self, point: ResumePointStatus) -> list[str]:
+        if not point["advice"] or (pattern := pattern_of_advice(point["advice"])) in self._given_advice:
+            return []
+        self._given_advice.add(pattern)
+        return [f"hint: {point['advice']}"]
+
+
+def _headline(point: ResumePointStatus) -> str:
+    if reason := _WITHOUT_SAVE.get(point["obstacle"]):
+        return f"a fault now would probably make the job start over: {reason}"
+    return f"a fault now would make the job {point['text']}"
 
 
 def describe_resume_point(point: ResumePointStatus, subject: str) -> str:
@@ -93,11 +127,13 @@ def describe_losses(point: ResumePointStatus) -> list[str]:
     return [f"the loss of one node would {consequence}", f"the loss of all nodes would make it {after_all['text']}"]
 
 
-def _may_improve_soon(point: ResumePointStatus) -> bool:
-    """Return whether the job has nothing to resume from yet, or has a snapshot in memory without a mirror."""
+def _settling_time_s(point: ResumePointStatus) -> float:
+    """Every job lacks a save or a mirror for a moment. Return how long that must last to be worth a line."""
+    if point["obstacle"] in {Obstacle.NO_CHECKPOINT, Obstacle.NOT_SAVED_YET}:
+        return _FIRST_SAVE_S
     after_node_loss = point.get("after_node_loss")
     awaits_mirror = after_node_loss is not None and point["tier"] == "memory" and after_node_loss["tier"] != "memory"
-    return point["source"] == ResumeKind.START or awaits_mirror
+    return _SETTLE_S if point["source"] == ResumeKind.START or awaits_mirror else 0.0
 
 
 def _has_trained(status: JobStatus) -> bool:
@@ -119,5 +155,5 @@ def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
         fallbacks = (point.get("after_node_loss"), point.get("after_allocation_loss"))
         starts_over = [fallback is not None and fallback["source"] == ResumeKind.START for fallback in fallbacks]
         return ResumeKind.ZRUN, bool(point.get("missing_mirror")), *starts_over
-    # If the source is START, `obstacle` says why.
-    return point["source"], point["obstacle"]
+    # If the source is START, `obstacle` says why. A restart that ignores the save only confirms the doubt about it.
+    return point["source"], Obstacle.NO_KNOWN_WAY if point["obstacle"] == Obstacle.IGNORED else point["obstacle"]

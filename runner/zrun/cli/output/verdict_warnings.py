@@ -8,6 +8,7 @@ from zrun.cli.output.console import escape_control_characters, one_line
 from zrun.cli.output.incident_text import headline
 from zrun.cli.output.verdict_rows import LABEL_WIDTH, row, wrapped
 from zrun.core.batches.bad_samples import batches_among, samples_among
+from zrun.core.diagnosis.risk_consequences import consequence_of, describe_risk, list_consequences
 from zrun.core.diagnosis.risks import (
     CHECKPOINT_DESTROYED,
     NOT_PUT_BACK,
@@ -24,6 +25,7 @@ from zrun.decisions.views.schema import AttemptSummary, BadLossStatus, JobVerdic
 _LOSSES: Final = frozenset({CHECKPOINT_DESTROYED, OLDER_CHECKPOINT})
 """The risks which say that saved work has been lost already."""
 _MAX_TRAINING_FAULTS: Final = 2
+_MAX_CONSEQUENCES: Final = 3
 _MAX_CHANGED_FILES: Final = 4
 """One finding for each reason why zrun has not put a file back."""
 
@@ -45,7 +47,11 @@ def _format_other_weights(status: JobVerdict) -> list[str]:
     risk = next((risk for risk in status["resume_risks"] if risk["code"] == WEIGHTS_DIFFER), None)
     if risk is None or risk["what"] in status["reason"]:
         return []
-    return wrapped(f"  {'differs':<{LABEL_WIDTH}}", risk["what"])
+    return wrapped(f"  {'differs':<{LABEL_WIDTH}}", _with_consequence(risk))
+
+
+def _with_consequence(risk: RiskStatus) -> str:
+    return f"{consequence_of(risk['code'])}: {risk['what']}"
 
 
 def _format_changed_files(status: JobVerdict) -> list[str]:
@@ -113,17 +119,21 @@ def format_way_back(status: JobVerdict, loss: BadLossStatus) -> str:
 
 
 def _format_risks(status: JobVerdict) -> list[str]:
-    """Name what has gone wrong already, and count what may only affect a resume."""
+    """Name what has gone wrong already, and sum up the other risks by their gravest consequences."""
     training_faults = [risk for risk in status["resume_risks"] if risk["code"] in TRAINING_FAULTS]
     risks = [risk for risk in status["resume_risks"] if risk["code"] not in TRAINING_FAULTS]
     lines = [row("training", f"may be wrong: {risk['what']}") for risk in training_faults[:_MAX_TRAINING_FAULTS]]
-    lines.extend(row("lost", risk["what"]) for risk in risks if risk["code"] in _LOSSES)
+    for risk in risks:
+        if risk["code"] in _LOSSES:
+            lines += wrapped(f"  {'lost':<{LABEL_WIDTH}}", _with_consequence(risk))
     risks = [risk for risk in risks if risk["code"] not in _LOSSES | {WEIGHTS_DIFFER, NOT_PUT_BACK}]
     if lost := [attempt for attempt in status["attempts"] if attempt["lost_work"]]:
         lines.append(row("lost", describe_lost_work(status["attempts"], lost)))
         risks = [risk for risk in risks if risk["code"] != NOT_RESUMED]  # the row above has said that
     if risks:
-        lines.append(row("risks", f"{len(risks)} found; a resume may not be exact: see `zrun status {status['job']}`"))
+        consequences = "; ".join(list_consequences(risk["code"] for risk in risks)[:_MAX_CONSEQUENCES])
+        summary = f"{consequences} ({len(risks)} found: see `zrun status {status['job']}`)"
+        lines += wrapped(f"  {'risks':<{LABEL_WIDTH}}", summary)
     return lines
 
 
@@ -149,4 +159,4 @@ def risk_lines(risk: RiskStatus) -> list[str]:
     from zrun.wire.risks import MAX_TEXT_LENGTH  # imports msgspec, which `zrun status` rarely needs
 
     hint = [f"  hint: {one_line(risk['hint'], MAX_TEXT_LENGTH)}"] if risk["hint"] else []
-    return [f"resume risk [{one_line(risk['code'])}]: {one_line(risk['what'], MAX_TEXT_LENGTH)}", *hint]
+    return [describe_risk(one_line(risk["code"]), one_line(risk["what"], MAX_TEXT_LENGTH)), *hint]

@@ -12,6 +12,7 @@ After every event, machine.py calls the function of the job's stage, which retur
 cause, which `update_verdict` computes from the evidence so far.
 """
 
+from zrun.core.diagnosis.risk_consequences import describe_risk
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
 from zrun.decisions.job.context import EventContext
@@ -42,6 +43,7 @@ from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.running import succeed
 from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Outcome
+from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
 from zrun.wire.risks import ResumeRisk
 
@@ -130,7 +132,9 @@ def _explain_fatal_risk(context: EventContext, risk: ResumeRisk) -> str:
     if (incident := find_unrepeated_incident(context.job)) is not None:
         return f"{incident.headline}: not retried: {risk.what}"
     why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
-    return f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"
+    if context.job.policy < Policy.V11:
+        return f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"
+    return f"{describe_risk(risk.code, risk.what)}; not retried: {why}"
 
 
 def _incident_of(job: Job, attempt: AttemptRecord) -> Incident | None:

@@ -11,6 +11,7 @@ machine.py calls these functions in turn:
 from functools import partial
 
 from zrun.core.batches.batch_id import any_batch_at
+from zrun.core.diagnosis.risk_consequences import consequence_of
 from zrun.core.diagnosis.risks import WEIGHTS_DIFFER, describe_checks
 from zrun.decisions.events import AttemptStarted, CheckpointsPruned, Suspended
 from zrun.decisions.job.context import EventContext
@@ -212,7 +213,7 @@ def succeed(context: EventContext, current: AttemptRecord) -> None:
 
 def _describe_other_weights(job: Job) -> list[str]:
     """Name the job's first resume with other weights, after which its success may be worth nothing."""
-    findings = [risk.what for risk in job.resume_risks if risk.code == WEIGHTS_DIFFER]
+    findings = [f"{consequence_of(risk.code)}: {risk.what}" for risk in job.resume_risks if risk.code == WEIGHTS_DIFFER]
     return findings[:1] if job.policy >= Policy.V11 else []
 
 

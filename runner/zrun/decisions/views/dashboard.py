@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, cast
 
 from zrun.core.diagnosis.failure import FailureKind
+from zrun.core.diagnosis.risk_consequences import consequence_of
 from zrun.decisions.hang.wait_cause import Standings
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import Incident, Job
@@ -127,7 +128,9 @@ def history_view(job: Job, *, submitted_unix: float | None = None, pauses: Pause
         "script_checkpoint": script_checkpoint(job),
         "save_failures": truncate_strings(job.save_failures[-5:]),
         "quarantined": list(job.quarantined),
-        "resume_risks": risks_view(job),
+        "resume_risks": [
+            {**risk, "what": f"{consequence_of(risk['code'])}: {risk['what']}"} for risk in risks_view(job)
+        ],
         "bad_losses": bad_losses_view(job),
         "findings": findings_view(job),
         "run_dir": job.run_dir,

@@ -189,6 +189,7 @@ def _parse_script_save(note: RankEvent) -> ScriptSave:
         how=str(note.get("how") or ""),
         arguments=str(note.get("arguments") or ""),
         setting=str(note.get("setting") or ""),
+        checkpoint=str(note.get("checkpoint") or ""),
         lacks=str(note.get("lacks") or ""),
         is_export=bool(note.get("is_export")),
         lead=note.get("lead", 0),

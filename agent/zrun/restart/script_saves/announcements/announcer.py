@@ -29,6 +29,7 @@ from zrun.restart.script_saves.announcements.judge import FrameworkTerms, SaveJu
 from zrun.restart.script_saves.announcements.stalls import StallCheck
 from zrun.restart.script_saves.origin import OriginFinder
 from zrun.restart.script_saves.recording.pending_saves import PendingSaves
+from zrun.restart.script_saves.save_names import names_of
 from zrun.restart.script_saves.tracker import FinishedSaves, Tracker
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
@@ -102,9 +103,9 @@ class Announcer:
         # `announces_saves` is set if a save adapter reports the program's saves itself.
         if not training_of(self._rank).announces_saves:
             # Drop the files that were written in the same step, but are no part of the checkpoint.
-            self._announce_complete(narrow_to_checkpoint(save, recent_saves))
+            self._announce_complete(narrow_to_checkpoint(save, recent_saves), recent_saves)
 
-    def _announce_complete(self, save: saves.Save) -> None:
+    def _announce_complete(self, save: saves.Save, recent_saves: list[saves.Save]) -> None:
         """Announce a save that is complete, unless a restart would prefer an earlier one."""
         earlier = self._last_announced or self._loaded_save
         # A slow background save can complete after a newer one. A copy of the best model can hold less.
@@ -125,7 +126,19 @@ class Announcer:
         path = os.path.commonpath(save.state_files)
         if len(save.state_files) == 1 and self._has_other_shards(save):
             path = str(save.state_files[0].parent)
-        self._judge.announce_save(save.id.step, path, interval_s, is_export=latest.is_export(save))
+        value = self._find_placeholder_value(save, recent_saves)
+        self._judge.announce_save(
+            save.id.step, path, interval_s, placeholder_value=value, is_export=latest.is_export(save)
+        )
+
+    def _find_placeholder_value(self, save: saves.Save, recent_saves: list[saves.Save]) -> str:
+        """Return what a restart would put in for {checkpoint}, or "" if rank 0's files do not show that."""
+        if self._is_under_framework() or self._is_sharded:
+            return ""
+        others = [other for other in recent_saves if other.id != save.id]
+        with self._tracker.paused(), suppress(OSError):  # the script may have deleted the folder
+            return str(names_of(save, [*others, save]).path)
+        return ""
 
     def _has_other_shards(self, save: saves.Save) -> bool:
         """Whether rank 0's only file is a shard. The other ranks' entries are read just for the first such save."""
@@ -193,7 +206,9 @@ class Announcer:
         recorded_saves = replay_saves(held_files.without_undone(self._tracker.ledger.read()))
         newest = latest.newest_complete(recorded_saves)
         if newest is not None and newest.attempt == self._rank.attempt:
-            self._judge.announce_save(newest.step, newest.path, is_export=newest.is_export)
+            self._judge.announce_save(
+                newest.step, newest.path, placeholder_value=newest.path, is_export=newest.is_export
+            )
         elif self._last_announced is not None and recorded_saves:
             # This attempt has announced a save, but has no complete one now. Its last may have overwritten that.
             self._judge.announce_unusable(recorded_saves[-1], announced=self._last_announced)

@@ -48,11 +48,22 @@ class SaveJudge:
         # If zrun knows no optimizer, it assumes that there is one with state.
         self._has_optimizer_state = not optimizers or any(map(_may_have_state, optimizers))
 
-    def announce_save(self, step: int, path: str, next_s: float = 0.0, *, is_export: bool) -> None:
-        """Announce the save of `step`. `next_s` is the expected time until the next save."""
+    def announce_save(
+        self, step: int, path: str, next_s: float = 0.0, *, placeholder_value: str, is_export: bool
+    ) -> None:
+        """Announce the save of `step`. `next_s` is the expected time until the next save.
+
+        `placeholder_value` is what a restart would put in for {checkpoint}, or "" if that is unknown.
+        """
         framework_judge = self._rank.part(FrameworkTerms).judge
         if framework_judge is None:
-            announce(self._rank, step, path, next_s, self._terms_of_script(Path(path), is_export=is_export))
+            announce(
+                self._rank,
+                step,
+                path,
+                next_s,
+                self._terms_of_script(Path(path), placeholder_value, is_export=is_export),
+            )
         elif (chosen := framework_judge(step)) is not None:
             # `path` may also cover what the script has saved after the same step, such as the final model.
             checkpoint, terms = chosen
@@ -62,10 +73,10 @@ class SaveJudge:
 
     def announce_found(self, checkpoint: latest.Checkpoint) -> None:
         """Announce a save that is to count only if the attempt ends before the script goes on."""
-        terms = self._terms_of_script(Path(checkpoint.path), is_export=checkpoint.is_export)
+        terms = self._terms_of_script(Path(checkpoint.path), checkpoint.path, is_export=checkpoint.is_export)
         announce(self._rank, checkpoint.step, checkpoint.path, terms=terms, kind=RankEventKind.SAVE_FOUND)
 
-    def _terms_of_script(self, path: Path, *, is_export: bool) -> SaveTerms:
+    def _terms_of_script(self, path: Path, placeholder_value: str, *, is_export: bool) -> SaveTerms:
         """Return how a restart would use this save of a script without a framework."""
         way_to_resume = self._way_to_resume(path, is_export=is_export)
         return SaveTerms(
@@ -73,6 +84,7 @@ class SaveJudge:
             how=way_to_resume or "",
             arguments="" if way_to_resume else self._tracker.handover.suggested_restart_args,
             setting="" if way_to_resume else self._guess_setting(),
+            checkpoint=placeholder_value,
             lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             # With a captured loop, it is unknown whether a restart will choose this save or zrun's own state.
@@ -99,7 +111,7 @@ class SaveJudge:
         # Otherwise promise no resume from mere weights, or if this attempt has started over despite a checkpoint.
         if way_to_resume is None or is_export or resumption.started_over:
             return None
-        return f"{way_to_resume}, which is untried so far"
+        return f"{way_to_resume} (untried)"
 
     def _describe_lack(self, *, is_export: bool) -> str:
         return "the optimizer's state" if is_export and self._has_optimizer_state else ""

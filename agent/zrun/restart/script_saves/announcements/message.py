@@ -22,6 +22,7 @@ class SaveTerms:
         how: That way, in words.
         arguments: A suggestion for `restart.args`, if zrun knows no way.
         setting: Failing that too, the name by which the script seems to resume.
+        checkpoint: What {checkpoint} in `restart.args` would be.
         lacks: What the save is known not to restore.
         is_export: It has no optimizer state.
         lead: A restart prefers it to zrun's state if it is more than this many steps newer. With None, the job's
@@ -35,6 +36,7 @@ class SaveTerms:
     how: str = ""
     arguments: str = ""
     setting: str = ""
+    checkpoint: str = ""
     lacks: str = ""
     is_export: bool = False
     lead: int | None = 0

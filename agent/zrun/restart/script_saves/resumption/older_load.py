@@ -92,7 +92,9 @@ class OlderLoad:
             return
         loaded = self._handover.name_checkpoint_of(self._loaded_path)
         settings = self._rank.settings
-        advice = advise_on_older_load(has_restart_args=bool(settings.restart_args), is_command=settings.torchrun_form)
+        advice = advise_on_older_load(
+            self._newer.path, has_restart_args=bool(settings.restart_args), is_command=settings.torchrun_form
+        )
         self._rank.report_risk(
             OLDER_CHECKPOINT,
             f"a restart loaded {loaded} of step {self._loaded.step}, although the job had saved step "

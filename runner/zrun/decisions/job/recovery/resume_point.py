@@ -46,7 +46,7 @@ _NOT_IN_STATE: Final = {
 }
 """What zrun's own state lacks, by the code of the *resume risk*: a rank's warning that a resume would be inexact."""
 _NOT_IN_SCRIPT_SAVE: Final = {
-    "weights-differ": "the exact weights",
+    "weights-differ": "the trained weights",
     "generators-differ": "the random generators",
     "optimizer-differs": "the optimizer's state",
     "learning-rate-differs": "the learning rate",
@@ -200,7 +200,11 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
         obstacle = Obstacle.NOT_ACCEPTED
     elif use is Use.OLDER:
         obstacle = Obstacle.OLDER
-        advice = advise_on_older_load(has_restart_args=bool(spec.restart.args), is_command=spec.torchrun is not None)
+        advice = advise_on_older_load(
+            save.checkpoint if save else "",
+            has_restart_args=bool(spec.restart.args),
+            is_command=spec.torchrun is not None,
+        )
     elif save is not None and has_outside_ranks(job.attempts):
         obstacle = Obstacle.NO_KNOWN_WAY
         advice = "zrun passes it no checkpoint, because its process group has ranks outside this job."
@@ -210,7 +214,11 @@ def _explain_starting_over(job: Job, spec: JobSpec) -> ResumePoint:
     elif save is not None:
         obstacle = Obstacle.IGNORED if use is Use.IGNORED else Obstacle.NO_KNOWN_WAY
         advice = advise_on_unused_save(
-            save.arguments, save.setting, has_restart_args=bool(spec.restart.args), is_command=spec.torchrun is not None
+            save.arguments,
+            save.setting,
+            save.checkpoint,
+            has_restart_args=bool(spec.restart.args),
+            is_command=spec.torchrun is not None,
         )
     elif any(risk.code == CHECKPOINT_DESTROYED for risk in job.resume_risks):
         obstacle = Obstacle.DESTROYED
