@@ -36,6 +36,7 @@ PARTS_OF = {
     "checkpoint.memory_overlap": "snapshot-overlap",
     "loader-signals": "fork-server-signals shm-manager-signals",
     "zrun drill": "drill",
+    "ultralytics": "ultralytics-launcher",
     "joining": "invitation worker-signals worker-exits subprocess-exits worker-errors early-reads",
 }
 """The features that the page describes under the name by which a user asks for them."""

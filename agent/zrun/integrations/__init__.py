@@ -5,6 +5,7 @@ accelerate/                   `Resumable`, which a script that uses Accelerate c
 torchtitan.py, megatron.py    report the steps; their `*_saves.py` have the program save when zrun asks
 deepspeed.py                  reports the steps of a DeepSpeed engine
 lerobot.py                    gives a restart of `lerobot-train` its checkpoint
+ultralytics/                  has the library resume an interrupted training
 logged.py                     records the values that a framework logs
 bad_losses.py, bad_steps.py   detect and skip the bad steps of Trainer and Lightning
 """

@@ -23,6 +23,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from zrun.cli.commands.running import in_front, torchrun_form
 from zrun.cli.commands.running.torchrun_form import Request
 from zrun.cli.launcher import descriptors, task_job
@@ -74,6 +76,8 @@ def main(request_file: Path) -> int:
         return Exit.WRONG_USE
 
     request_file.unlink()  # tells the stand-in that the launch is accepted
+    if key := folder.find_training_key(request.spec.run[0]):
+        request = _for_generated_script(request, key)
     run = _run_stage_of_task if launch.is_stage and launch.is_task else run_launch
     code = report_errors(lambda: run(launch, request, folder, context))
     if code in (*STOPS, Exit.PREEMPTED):
@@ -109,6 +113,16 @@ def _pass_on_inheritance(launch: Launch) -> None:
     # `is_single` means that the launcher would have started one plain Python process.
     if launch.is_single or not launch.handles_signals:
         in_front.pass_on_ignored_signals()
+
+
+def _for_generated_script(request: Request, key: str) -> Request:
+    """Give the ranks their training's key, and drop `restart.args`, because such a script reads no arguments."""
+    env.put(env.INHERITED, json.dumps({env.TRAINING_KEY: key}))
+    spec = request.spec
+    if spec.restart.args:
+        console.say("zrun: warning: restart.args cannot reach this launch, so zrun resumes it without them", "yellow")
+        spec = msgspec.structs.replace(spec, restart=msgspec.structs.replace(spec.restart, args=[]))
+    return replace(request, spec=spec)
 
 
 def _warn_not_watched(launch: Launch, error: Exception, secrets: dict[str, str]) -> None:

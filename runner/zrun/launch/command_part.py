@@ -90,6 +90,8 @@ class CommandPart(RunObserver):
         """Called with the run once it is chosen, before its ranks start."""
 
         invocation = launch_command.describe(spec, context, folder.started_at())
+        if key := folder.find_training_key(spec.run[0]):
+            invocation = invocation.with_generated_script(key)
         self._script = _name_script(spec, invocation, context)
         earlier_scripts = folder.note("names", self._script)
         repeat_index = earlier_scripts.count(self._script)  # 0 for the first launch of this script

@@ -19,7 +19,7 @@ from zrun.watch.collectives.operators import OPERATORS
 
 ROOT = Path(__file__).resolve().parents[3]
 DISTRIBUTIONS = {"mlflow": "mlflow-skinny"}
-PROGRAMS = {"torchtitan", "megatron", "lerobot"}
+PROGRAMS = {"torchtitan", "megatron", "lerobot", "ultralytics"}
 """No extra installs these. tests/programs runs them, and fails at a missing target."""
 OTHERS = [library for library in SUPPORTED if library not in {"torch", *PROGRAMS}]
 PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile"]

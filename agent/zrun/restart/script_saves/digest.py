@@ -60,6 +60,11 @@ def is_copy(checkpoint: Path, digest: Digest | None, recorded_ns: int, present_n
     """
     if not digest:
         return is_same_second(recorded_ns, present_ns)
+    return matches(checkpoint, digest)
+
+
+def matches(checkpoint: Path, digest: Digest) -> bool:
+    """Raises OSError."""
     try:
         return all(_hash_file(checkpoint / name) == value for name, value in digest.items())
     except reads.ABSENT:

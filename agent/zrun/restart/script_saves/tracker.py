@@ -188,6 +188,16 @@ class Tracker:
                 files = history.existing_saved_files(held_files.without_undone(self.ledger.read()))
                 self.earlier_files.update({path: files[path] for path in restored_paths if path in files})
 
+    def resumed_inexactly(self, checkpoint: Path) -> None:
+        """Note that a library resumes from this file of an earlier attempt, which is known to have other weights."""
+        verifier_of(self.rank).expect_other_weights()
+        if self.resumption.has_taken_step:
+            # The script has repeated an earlier training, so zrun has concluded that it starts over. Yet this one may
+            # replace its own saves.
+            self.resumption.schedule_resume_check(checkpoint, reload=None)
+            for path in [path for path in self.earlier_files if path.parent == checkpoint.parent]:
+                del self.earlier_files[path]
+
     def before_update(self, optimizer: object) -> None:
         """End the set-up, follow a warm-up, and record which saves are finished."""
         if not self.earlier_output_handler.is_set_up_over:

@@ -56,6 +56,8 @@ class Verifier:
         self.guard = Guard("the check of resumed weights", rank.warn)
         self.has_other_steps = False
         """The global batch has changed, so repeated steps cannot be compared."""
+        self._has_other_weights = False
+        """The script resumes from an average on purpose, so nothing can be compared."""
 
         # `follow_script_saves` sets these three.
         self._references: References | None = None
@@ -220,9 +222,15 @@ class Verifier:
         self.has_other_steps = True
         self._step_checks.stop_comparing()
 
+    def expect_other_weights(self) -> None:
+        """Compare nothing after a resume, and only continue the count of steps."""
+        self._has_other_weights = True
+
     def is_loaded(self, resume: Resume) -> bool:
         """Return whether the weights seem to come from one of the saves. True if they cannot be compared."""
         if self._weights.model is not None:  # a framework has finished loading before its first step
+            return True
+        if self._has_other_weights:
             return True
         with self.guard:
             return self._checkpoint_check.seems_loaded(resume)
@@ -306,6 +314,8 @@ class Verifier:
         save = match.save
         if resume.has_shared_references:  # all ranks see the same references, so they continue the count alike
             self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
+        if self._has_other_weights:
+            return
         # The script had changed its weights after the save, as by swapping out averaged ones. Try to repeat that.
         if match.comparison.different and match.reference.changed:
             match = check.repair(resume, match, self._references)

@@ -30,7 +30,15 @@ from zrun.core.host import procfs
 from zrun.core.ipc.command_folder import CommandFolder, Launch
 from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.command import task_folders
-from zrun.worker.command.launcher_hooks import accelerate, deepspeed, lightning, script_start, srun, torchrun
+from zrun.worker.command.launcher_hooks import (
+    accelerate,
+    deepspeed,
+    lightning,
+    script_start,
+    srun,
+    torchrun,
+    ultralytics,
+)
 from zrun.worker.command.launcher_hooks.takeover import install_hooks, run_and_exit, warn
 
 
@@ -53,6 +61,7 @@ def watch(workdir: str, arguments: list[str] | None = None) -> None:
         "torch-launcher": torchrun.hook,
         "single-launcher": accelerate.hook,
         "lightning-launcher": lightning.hook,
+        "ultralytics-launcher": ultralytics.hook,
     }
     if script_start.is_one_of_srun_tasks():
         installers["srun-tasks"] = partial(srun.hook, os.sched_getaffinity(0))

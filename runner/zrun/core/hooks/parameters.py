@@ -70,6 +70,11 @@ _BY_MODULE: Final = {
     },
     "lerobot.configs.parser": {"parse_plugin_args": "_, _"},
     "aiohttp": {"ClientConnectorError.__init__": "_, connection_key, ..."},
+    "ultralytics.engine.trainer": {
+        "BaseTrainer.check_resume": "_, overrides, ...",
+        "generate_ddp_command": "_, ...",
+        "ddp_cleanup": "_, ...",
+    },
     "wandb": {"Config._sanitize": "_, key, val, allow_val_change"},
 }
 PARAMETERS: Final = {

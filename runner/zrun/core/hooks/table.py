@@ -31,6 +31,7 @@ SUPPORTED: Final = {
     "torchtitan": ("0.4", "0.4"),
     "megatron": ("0.19", "0.19"),
     "lerobot": ("0.4", "0.4"),
+    "ultralytics": ("8.4", "8.4"),
     "wandb": ("0.32", "0.32"),
     "mlflow": ("3.0", "3.19"),
     "aiohttp": ("3.9", "3.14"),
@@ -117,6 +118,7 @@ _LOADER: Final = ("torch.utils.data.dataloader",)
 _STAGE: Final = ("torch.distributed.pipelining.stage",)
 _TRAINER: Final = ("transformers.trainer",)
 _LIGHTNING: Final = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
+_ULTRALYTICS: Final = ("ultralytics.engine.trainer",)
 _SAVE_IS_A_STEP: Final = "a save counts as part of its step"
 _AS_PLAIN_LOOP: Final = "steps are detected as in plain torch, and a stop or preemption saves nothing"
 _SAVES_ON_REQUEST: Final = "Reports the step, and saves or stops if zrun has asked for that"
@@ -1041,6 +1043,21 @@ _LIBRARIES: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "ultralytics",
+        modules=_ULTRALYTICS,
+        installer="integrations.ultralytics.hooks:install",
+        without="a restart of an Ultralytics training resumes only if the script tells it to",
+        hooks=(
+            Hook("BaseTrainer.check_resume", "After a restart, turns on `resume` with the job's `last.pt`"),
+            Hook("BaseTrainer.setup_model", "Records the training, and loads `last.pt` into the caller's model"),
+            Hook("BaseTrainer.save_model", "Records the save"),
+            Hook("BaseTrainer.train", "Records that the training is over"),
+            Hook("load_checkpoint", "Reads `last.pt`", Kind.CALL),
+        ),
+        needs=("checkpoint-tracking",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "mlflow",
         modules=("mlflow.tracking.client",),
         installer="restart.trackers.mlflow_runs:install",
@@ -1191,6 +1208,20 @@ _LAUNCHERS: Final = (
         installer=None,
         without="`accelerate launch` kills the job of its single process 5 s after a signal, even during the last save",
         hooks=(Hook("_terminate_process_tree", "Waits for the job to stop", required=False, versions=">=1.16"),),
+    ),
+    Feature(
+        "ultralytics-launcher",
+        modules=_ULTRALYTICS,
+        installer=None,
+        without="after a preemption, an Ultralytics training on several devices starts over",
+        hooks=(
+            Hook("BaseTrainer.check_resume", "Notes the training's arguments"),
+            Hook("generate_ddp_command", "Identifies the launch by them, and keeps an unfinished one's folder"),
+            Hook("ddp_cleanup", "Points the trainer at the folder in which the launch has trained"),
+            Hook("get_save_dir", "Finds the folder that the training would use", Kind.CALL),
+        ),
+        needs=("ultralytics", "torch-launcher"),
+        layer=Layer.RESTART,
     ),
     Feature(
         "srun-tasks",

@@ -228,6 +228,14 @@ class CommandFolder:
         rank, headline = json.loads(notes[-1])
         return rank, headline
 
+    def note_generated_script(self, script: str, key: str) -> None:
+        """Say that a library has written this script for the training `key`, and will write another the next time."""
+        self.note("generated", json.dumps([script, key]))
+
+    def find_training_key(self, script: str) -> str | None:
+        keys: dict[str, str] = dict(map(json.loads, self.notes("generated")))
+        return keys.get(script)
+
     def drop_last_note(self, kind: str) -> None:
         with self._locked():
             atomic_files.write_bytes(self.path / f"{kind}.notes", json.dumps(self.notes(kind)[:-1]).encode())

@@ -10,7 +10,7 @@ the parts of each Value that may differ the next time, such as a port or the nam
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -90,6 +90,13 @@ class Invocation:
     def identity_before(self, move: Move) -> Identity:
         """Return the identity with the working directory and the other settings as they were before `move`."""
         return Identity(digest(move.reverse().apply(self.settings)), self.identity.words, self.identity.variables)
+
+    def with_generated_script(self, key: str) -> "Invocation":
+        """Let `key` stand for the launch's script, whose name and content are new each time."""
+        script, *arguments = self.own_words
+        generated = Value(script.text, shape="<generated>", content=key, is_written=True)
+        words = [*self.identity.words[: len(self.caller.words)], generated, *arguments]
+        return replace(self, identity=Identity(self.identity.settings, words, self.identity.variables))
 
     @property
     def own_words(self) -> list[Value]:

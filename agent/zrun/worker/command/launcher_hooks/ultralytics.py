@@ -1,0 +1,119 @@
+"""Lets the launch that Ultralytics makes for several devices continue its run when the command is given again.
+
+The library chooses an output folder and deletes it, writes a temporary script with a random name, and passes that to
+torchrun. Afterwards it loads the results from that folder. These hooks run in the process that does so:
+
+- They give the script a key, which stands for it in the launch's identity. The usual rules then choose the run, and its
+  ranks resume in the folder that they had (integrations/ultralytics).
+- With `exist_ok`, that is the folder to be deleted, so they keep it.
+- They point the trainer at the folder in which the ranks have trained.
+"""
+
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.hooks.patches import Patches
+from zrun.core.ipc.command_folder import CommandContext, CommandFolder
+from zrun.core.run_dir import RunFolder
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.formats.script_saves.ultralytics_calls import Call, describe_call, replay_calls
+from zrun.worker.command.earlier_launches import would_resume
+
+_MODULE: Final = "ultralytics.engine.trainer"
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """What a trainer was created with."""
+
+    key: str
+    results: bytes | None
+    """The content of an unfinished launch's `results.csv`, which the trainer's constructor goes on to delete."""
+
+
+def hook(hooks: Patches) -> None:
+    folder = CommandFolder.from_env()
+    if folder is None:
+        return
+    fields = folder.context().fields
+    if fields.get("observe") or fields.get("checkpoint", {}).get("resume") == "never":
+        return
+    launches = _Launches(folder)
+    hooks.observe("BaseTrainer.check_resume", launches.note_request)
+    hooks.around("generate_ddp_command", launches.generate, optional=True)
+    hooks.observe("ddp_cleanup", launches.adopt_folder)
+
+
+class _Launches:
+    def __init__(self, folder: CommandFolder) -> None:
+        self._folder = folder
+        self._requests: weakref.WeakKeyDictionary[Any, _Request] = weakref.WeakKeyDictionary()
+
+    def note_request(self, trainer: Any, /, *_args: Any, **_kwargs: Any) -> None:
+        """Call before the library has resolved the arguments, and has given the folder's name a number."""
+        key = describe_call(type(trainer), vars(trainer.args))
+        output = Path(sys.modules[_MODULE].get_save_dir(trainer.args))
+        results = None
+        if output.exists() and _has_unfinished_launch(self._folder.context(), key, output):
+            results = b""
+            with suppress(FileNotFoundError):
+                results = (output / "results.csv").read_bytes()
+        self._requests[trainer] = _Request(key, results)
+
+    def generate(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        request = self._requests.get(trainer)
+        if request is None:
+            return original(trainer, *args, **kwargs)
+
+        if request.results and not trainer.csv.exists():
+            trainer.csv.write_bytes(request.results)
+        resume = trainer.resume
+        trainer.resume = resume or request.results is not None  # the library then keeps the folder
+        try:
+            command, script = original(trainer, *args, **kwargs)
+        finally:
+            trainer.resume = resume
+        self._folder.note_generated_script(str(script), request.key)
+        return command, script
+
+    def adopt_folder(self, trainer: Any, /, *_args: Any, **_kwargs: Any) -> None:
+        """Call after the launch, which may have resumed a run, or may have been passed over."""
+        request = self._requests.get(trainer)
+        if request is None:
+            return
+        # Each launch notes the path of its record, which lies in its run.
+        runs = (Path(record).parent for record in reversed(self._folder.notes("records")))
+        call = next((call for run in runs for call in _read_calls(run, request.key)), None)
+        if call is None or call.folder == trainer.save_dir:
+            return
+        for name in ("wdir", "last", "best", "csv"):
+            setattr(trainer, name, call.folder / getattr(trainer, name).relative_to(trainer.save_dir))
+        trainer.save_dir = call.folder
+        trainer.args.save_dir = str(call.folder)
+        trainer.args.name = call.folder.name
+
+
+def _has_unfinished_launch(context: CommandContext, key: str, output: Path) -> bool:
+    """Whether a run that this command may continue has saved this training in `output`."""
+    if "fresh" in context.options:
+        return False
+    runs = {record.parent for record in Path(context.runs).glob("*/launch-*.json")}
+    return any(
+        call.folder == output and call.has_saved
+        for run in runs
+        if would_resume(context, RunFolder(run))
+        for call in _read_calls(run, key)
+    )
+
+
+def _read_calls(run: Path, key: str) -> Iterator[Call]:
+    """Yield the run's training, if it has this key. Another user's run may be unreadable."""
+    with suppress(PermissionError):
+        # Reading covers all nodes. The node, attempt and rank matter only for writing.
+        calls = replay_calls(Ledger(RunFolder(run).node(""), attempt=0, rank=0).read())
+        yield from (call for name, call in calls.items() if name.startswith(key))

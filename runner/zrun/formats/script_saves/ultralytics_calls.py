@@ -1,0 +1,90 @@
+"""The ledger's record of a script's Ultralytics trainings, and the key by which a restart recognizes each of them.
+
+Rank 0 appends these events, each with the training's `key`:
+
+    ultralytics-began       it will save to `last`. `found` is the digest of the file that was there, if any.
+    ultralytics-saving      it is about to overwrite that file. `is_final` says that no epoch will follow.
+    ultralytics-saved       it has done so, and the file has this `digest`
+    ultralytics-returned    its final validation is over
+
+A training that zrun resumes has no second `began`.
+"""
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.formats.script_saves.ledger import Entry
+
+BEGAN: Final = "ultralytics-began"
+SAVING: Final = "ultralytics-saving"
+SAVED: Final = "ultralytics-saved"
+RETURNED: Final = "ultralytics-returned"
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call of the library's `train`, as the job has last run it."""
+
+    last: Path
+    """Its `weights/last.pt`."""
+    found: dict[str, str] | None
+    digest: dict[str, str] | None = None
+    """That of its newest complete save."""
+    is_saved_final: bool = False
+    is_saving: bool = False
+    """A later save has begun, and may or may not have replaced the file."""
+    is_saving_final: bool = False
+    has_returned: bool = False
+
+    @property
+    def folder(self) -> Path:
+        return self.last.parents[1]
+
+    @property
+    def has_saved(self) -> bool:
+        return self.digest is not None or self.is_saving
+
+
+def replay_calls(entries: Iterable[Entry]) -> dict[str, Call]:
+    """Return the calls by their keys. The one that was active last comes last."""
+    calls: dict[str, Call] = {}
+    for entry in entries:
+        event = entry["event"]
+        if event not in (BEGAN, SAVING, SAVED, RETURNED):
+            continue
+        call = calls.pop(entry["key"], None)
+        if event == BEGAN:
+            call = Call(Path(entry["last"]), entry["found"])
+        elif call is None:  # a full disk has cut off the first entry
+            continue
+        elif event == SAVING:
+            call = replace(call, is_saving=True, is_saving_final=entry["is_final"])
+        elif event == SAVED:
+            call = replace(call, digest=entry["digest"], is_saved_final=call.is_saving_final, is_saving=False)
+        else:
+            call = replace(call, has_returned=True)
+        calls[entry["key"]] = call
+    return calls
+
+
+def describe_call(trainer_class: type, arguments: Mapping[str, Any], earlier_folders: Sequence[Path] = ()) -> str:
+    """Return a digest of what a trainer was asked to do. Raises OSError.
+
+    The dataset's description counts with its content, because a script may rewrite it for each fold.
+
+    `earlier_folders` are those of the script's earlier trainings. A restart repeats these in new folders, so a second
+    stage that starts from the first one's `best.pt` is the same call, although that path has changed.
+    """
+    text = json.dumps([trainer_class.__qualname__, dict(arguments)], sort_keys=True, default=str)
+    for number, folder in enumerate(earlier_folders):
+        text = text.replace(json.dumps(f"{folder}/")[:-1], f'"<training {number}>/')
+    digest = hashlib.sha256(text.encode())
+
+    data = Path(str(arguments.get("data")))
+    if data.suffix in (".yaml", ".yml") and data.is_file():
+        digest.update(data.read_bytes())
+    return digest.hexdigest()[:16]

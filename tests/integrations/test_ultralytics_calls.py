@@ -1,0 +1,79 @@
+"""Which Ultralytics training a restart continues. tests/programs/test_ultralytics.py runs the real library."""
+
+from pathlib import Path
+
+import pytest
+
+from zrun.formats.script_saves import ultralytics_calls as calls
+from zrun.integrations.ultralytics.decision import File, Progress, judge
+from zrun.launch.identity.invocation import Caller, Invocation
+from zrun.spec.job import JobSpec
+
+BEGAN = {"event": calls.BEGAN, "last": "/runs/train/weights/last.pt", "found": None}
+SAVING = {"event": calls.SAVING, "is_final": False}
+SAVING_FINAL = {"event": calls.SAVING, "is_final": True}
+SAVED = {"event": calls.SAVED, "digest": {"": "1:a"}}
+RETURNED = {"event": calls.RETURNED}
+
+
+def replay(*entries, key="a"):
+    return calls.replay_calls([{"key": key} | entry for entry in entries])
+
+
+@pytest.mark.parametrize(
+    ("entries", "file", "progress"),
+    [
+        ([BEGAN], File.MISSING, Progress.UNSAVED),
+        ([BEGAN], File.AS_FOUND, Progress.UNSAVED),
+        ([BEGAN], File.OTHER, Progress.UNSAVED),
+        ([BEGAN, SAVING], File.AS_FOUND, Progress.UNSAVED),
+        ([BEGAN, SAVING], File.CUT_OFF, Progress.UNSAVED),
+        ([BEGAN, SAVING], File.OTHER, Progress.RESUMABLE),
+        ([BEGAN, SAVING, SAVED], File.AS_SAVED, Progress.RESUMABLE),
+        ([BEGAN, SAVING, SAVED], File.MISSING, Progress.LOST),
+        ([BEGAN, SAVING, SAVED], File.OTHER, Progress.LOST),
+        ([BEGAN, SAVING, SAVED, SAVING], File.CUT_OFF, Progress.CUT_OFF),
+        ([BEGAN, SAVING, SAVED, SAVING_FINAL], File.AS_SAVED, Progress.RESUMABLE),
+        ([BEGAN, SAVING, SAVED, SAVING_FINAL], File.OTHER, Progress.FINISHED),
+        ([BEGAN, SAVING_FINAL, SAVED], File.AS_SAVED, Progress.FINISHED),
+        ([BEGAN, SAVING_FINAL, SAVED], File.OTHER, Progress.FINISHED),
+        ([BEGAN, SAVING, SAVED, RETURNED], File.AS_SAVED, Progress.FINISHED),
+        ([BEGAN, SAVING_FINAL, SAVED, RETURNED, BEGAN], File.AS_FOUND, Progress.UNSAVED),
+    ],
+)
+def test_only_the_trainings_own_file_with_epochs_left_is_resumed(entries, file, progress):
+    assert judge(replay(*entries)["a"], file) is progress
+
+
+def test_the_training_that_was_active_last_comes_last():
+    first = {"key": "first"}
+    assert list(replay(BEGAN | first, BEGAN, SAVING | first, {"event": "written"})) == ["a", "first"]
+
+
+def test_a_second_stage_is_the_same_call_after_the_first_has_moved():
+    def describe(first_folder, source):
+        return calls.describe_call(dict, {"model": f"{source}/weights/best.pt"}, [Path(first_folder)])
+
+    assert describe("/runs/train", "/runs/train") == describe("/runs/train-3", "/runs/train-3")
+    assert describe("/runs/train", "/runs/train") != describe("/runs/train", "/runs/train-2")
+
+
+def test_a_rewritten_dataset_makes_another_call(tmp_path):
+    data = tmp_path / "fold.yaml"
+    data.write_text("train: fold-1")
+    first = calls.describe_call(dict, {"data": data})
+    assert calls.describe_call(dict, {"data": data}) == first
+    data.write_text("train: fold-2")
+    assert calls.describe_call(dict, {"data": data}) != first
+
+
+def test_a_generated_script_is_identified_by_its_training(tmp_path):
+    def identify(name, key):
+        (tmp_path / name).write_text(f"load({name!r})")
+        spec = JobSpec("launch", [str(tmp_path / name)], workdir=str(tmp_path))
+        invocation = Invocation.of(spec, {}, 0.0, Caller(["yolo", "train"], tmp_path, frozenset()))
+        return invocation.with_generated_script(key).identity
+
+    first = identify("a.py", "one")
+    assert identify("b.py", "one").compare(first).words == ()
+    assert identify("c.py", "other").compare(first).words == (2,)
