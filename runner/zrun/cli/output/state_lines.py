@@ -184,10 +184,12 @@ class StateLines:
     def _print_cause(
         self, status: StatusView, state: str, incident: IncidentSummary, rest_of_reason: str, *, age_s: float = 0.0
     ) -> None:
-        """Print an incident's cause, and below it the details, unless its suspicion has given them."""
+        """Print an incident's cause, and below it the details, unless its suspicion or the verdict gives them."""
         is_announced = incident["id"] == self._announced_incident and incident["class"] == FaultClass.HANG
-        details = {} if is_announced and not incident["paths"] else list_details(incident, status["job"])
-        label = "decided" if rest_of_reason == incident["decision"] else "next"
+        is_decided = bool(incident["decision"]) and rest_of_reason.startswith(incident["decision"])
+        is_told_elsewhere = (is_announced and not incident["paths"]) or (is_decided and state == JobState.STOPPING)
+        details = {} if is_told_elsewhere else list_details(incident, status["job"])
+        label = "decided" if is_decided else "next"
         self._print_state(state, format_message(first_line(incident), {**details, label: rest_of_reason}), age_s=age_s)
 
     def _print_state(self, state: str, reason: str, *, age_s: float = 0.0) -> None:
