@@ -26,7 +26,7 @@ def test_a_killed_rank_is_reported_with_its_cause_and_cost_while_one_watches(sho
     )
     show.fault(killed, 1)
     newest = page.get_by_role("list", name="Incidents, the newest first").get_by_role("listitem").first
-    expect(newest).to_contain_text("rank 1 was killed by SIGKILL")
+    expect(newest).to_contain_text("rank 1 on node n0 was killed by SIGKILL")
     expect(newest).to_contain_text("attempt 2 resumed at step")
     expect(newest).to_contain_text("repeated")  # how many: the nodes that are acted are a step apart at times
     expect(page.locator(".state.large")).to_have_text("RUNNING")

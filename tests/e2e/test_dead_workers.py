@@ -93,6 +93,6 @@ def test_a_deadlocked_worker_is_named_with_its_line(make_job, method):
     job = make_job(f"train.py {method}", nproc=1)
     (job.folder / "train.py").write_text(DEADLOCKS)
     job.start()
-    job.until("the deadlock", lambda: re.search(r"train\.py:7.*deadlocked", job.output()))
+    job.until("the deadlock", lambda: re.search(r"loader worker is deadlocked at \S*train\.py:7", job.output()))
     assert job.zrun("restart").returncode == 0
     assert job.finish() == 0, job.story()
