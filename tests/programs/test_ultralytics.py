@@ -242,6 +242,7 @@ def test_a_checkpoint_that_is_cut_off_is_not_passed_and_the_best_one_is_kept(new
     assert folder.run(ZRUN, *command(**ONE, epochs=3, exist_ok=True), faults=[("kill", "train save 2")]) == 0
     assert folder.epochs == "train 1, train 2, train 1, train 2, train 3"
     assert "the fault has cut off" in folder.console
+    assert "os.replace" not in folder.console
 
     (best,) = folder.job.folder.glob("runs/*/preserved/**/best.pt")
     assert folder.run("yolo", "train", "resume", f"model={best}") == 0

@@ -136,7 +136,8 @@ class _Trainings:
             weights = interrupted.last.parent
             what = f"Ultralytics had finished its last epoch, and has saved its weights in {weights}"
             validation = shlex.join(["yolo", "val", f"model={weights / 'best.pt'}"])
-            end_job(self._rank, TRAINING_REPEATED, what, f"run `{validation}` for the final validation")
+            repetition = f"To train again from the first epoch, run `zrun resume {env.get(env.JOB)}`"
+            end_job(self._rank, TRAINING_REPEATED, what, f"run `{validation}` for the final validation. {repetition}")
 
         advice = f"Ultralytics cannot skip the finished training in {call.folder}, so that runs again."
         if interrupted is not None and progress is Progress.RESUMABLE:

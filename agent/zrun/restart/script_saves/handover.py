@@ -21,6 +21,7 @@ from zrun.formats.script_saves import history, saves
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
+from zrun.formats.script_saves.ultralytics_calls import replay_calls
 from zrun.restart.script_saves import cut_off_saves, latest, overwrites
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.options import resume_names
@@ -155,7 +156,10 @@ class Handover:
             newest = latest.newest_complete(self.earlier_saves)
             self.has_lost_checkpoint = newest is None
             has_other = newest is not None and not newest.is_export
-            overwrites.report_destroyed(self._rank, self.earlier_saves[-1], destroyed[0], has_other=has_other)
+            is_of_library = bool(replay_calls(self._entries))
+            overwrites.report_destroyed(
+                self._rank, self.earlier_saves[-1], destroyed[0], has_other=has_other, is_of_library=is_of_library
+            )
         return destroyed
 
     # The script's resume option

@@ -88,7 +88,7 @@ def find_destroyed_files(save: Save) -> list[Path]:
     return [path for path in overwritten if path.exists() and not file_types.is_complete(path)]
 
 
-def report_destroyed(rank: RankContext, save: Save, path: Path, *, has_other: bool) -> None:
+def report_destroyed(rank: RankContext, save: Save, path: Path, *, has_other: bool, is_of_library: bool) -> None:
     """Say what has happened to the file. `has_other` means that the job has another checkpoint."""
     what = f"the save after step {save.id.step} was cut off while it overwrote {path}, which has destroyed that file"
     if has_other:
@@ -96,5 +96,7 @@ def report_destroyed(rank: RankContext, save: Save, path: Path, *, has_other: bo
             rank.warn(what)
         return
     advice = "Give each save a folder of its own." if path.suffix == ".distcp" else _advise_safe_save(path)
+    if is_of_library:  # the user cannot change how it saves
+        advice = "The library writes that file in place, so the same happens without zrun."
     with suppress(ResumeRiskError):  # under `checkpoint.strict`, the coordinator ends the job
         rank.report_risk(CHECKPOINT_DESTROYED, f"{what}; the job has no other checkpoint", advice)
