@@ -48,6 +48,7 @@ def _variables(*names):
     return "|".join(f"variable {name}" for name in names)
 
 
+_DETAIL = rb"  (?:hint:|(?:at|after|waiting|where|why|hint|more|decided|next) +| {9}) .*\n"
 _COLOUR = rb"(?:\x1b\[[\d;]+m)*"
 _SECOND_ATTEMPT = (
     rules.becomes("starts", 1, 2),
@@ -66,7 +67,7 @@ OWN_LINES = _row(
         _COLOUR + rb"\S+-[0-9a-f]{6}( SUCCEEDED| STOPPED| PREEMPTED| FAILED)?: .*\n(" + _COLOUR + rb"  .*\n)+",
     ),
     rules.added_text("stderr|screen", _COLOUR + rb"\S+-[0-9a-f]{6} SUCCEEDED: .*\n"),
-    rules.added_text("stderr|screen", _COLOUR + rb"zrun: .*\n(" + _COLOUR + rb"  hint: .*\n)?"),
+    rules.added_text("stderr|screen", _COLOUR + rb"zrun: .*\n(" + _COLOUR + _DETAIL + rb")*"),
     always=True,
 )
 LAUNCHER_LINES = _row(

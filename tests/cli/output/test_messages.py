@@ -123,6 +123,11 @@ def test_a_crash_has_its_line_in_the_headline_and_its_batch_in_a_row(capsys):
     assert [name for name in ("status", "incidents", "top") if cause not in views[name]] == []
 
 
+def test_a_crash_between_steps_names_the_completed_one(capsys):
+    play = fails(running().given(verified(1, 60)), 1, raised(1, after_step=60), step=60)
+    assert "(train.py:10)\n  after     step 60\n" in render(play, capsys)["console"]
+
+
 def test_a_long_error_is_cut_before_its_line(capsys):
     play = fails(running(spec_of()).given(verified(1, 60)), 1, raised(1, message="long " * 200), step=60)
     [message] = re.findall(r"RECOVERING: rank 1.*\n(?:  .*\n)+", render(play, capsys)["console"])

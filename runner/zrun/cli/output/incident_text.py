@@ -115,8 +115,9 @@ def list_details(incident: IncidentSummary, job: str) -> dict[str, str | None]:
     is_exhausted = incident["class"] in {FaultClass.OOM, FaultClass.DISK}
     # A description that is made from the stored headline may have the step already.
     has_step = not incident["description"] or f"step {incident['step']}" in incident["description"]
+    label = "after" if incident["position"].startswith("after ") else "at"
     return {
-        "at": None if has_step else incident["position"],
+        label: None if has_step else incident["position"].removeprefix("after "),
         "waiting": incident["waiting"],
         # The first reason has the figures of the memory, or names the disk.
         "why": next(iter(incident["details"]), None) if is_exhausted else None,
