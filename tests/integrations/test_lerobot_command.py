@@ -6,7 +6,7 @@ tests/programs/test_lerobot.py runs the real one.
 import argparse
 import sys
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from safetensors.torch import save_file
@@ -114,6 +114,16 @@ def test_other_restarts_run_the_typed_command(begin, case):
     typed = ["--policy.path=base", *TYPED]
     saved_twice(begin(1, typed, **case))
     assert begin(2, typed, **case).words == typed
+
+
+@pytest.mark.parametrize(("version", "resumes"), [("0.4.4", False), ("0.7.1", True)])
+def test_an_adapter_is_left_out_where_lerobot_would_reset_it(begin, monkeypatch, version, resumes):
+    monkeypatch.setitem(sys.modules, "lerobot", SimpleNamespace(__version__=version))
+    typed = [*TYPED, "--peft.method_type=LORA"]
+    first = saved_twice(begin(1, typed))
+    assert (hooks.current().handover.describe_restart() is not None) == resumes
+    assert ("resets a PEFT adapter" in str(first.of(RankEventKind.WARNING, "message"))) != resumes
+    assert begin(2, typed).words == typed + (resuming(4) if resumes else [])
 
 
 def test_the_users_restart_args_win(begin):

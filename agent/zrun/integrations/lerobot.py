@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.versions import release_of
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.saves import Save
 from zrun.restart.script_saves import hooks
@@ -33,6 +34,10 @@ _MODEL_FOLDER: Final = "pretrained_model"
 _CONFIG_FILE: Final = "train_config.json"
 _LINK: Final = "last"
 """LeRobot points this link at a checkpoint once it has written all the files."""
+_NO_PEFT_RESUME: Final = (
+    "LeRobot 0.4 resets a PEFT adapter when it resumes, so a restart will not be given a checkpoint. "
+    "LeRobot 0.7 keeps the adapter"
+)
 
 
 def install(patches: Patches, rank: RankContext) -> None:
@@ -56,6 +61,10 @@ def _edit_command_line(rank: RankContext, _suffix: str, words: list[str]) -> Non
         return
 
     handover.is_option_known = True
+    if _resets_adapter(words):
+        if rank.rank == 0:
+            rank.warn(_NO_PEFT_RESUME)
+        return
     handover.option = Option(_RESUME, is_set=False)
     if rank.settings.resume == "never" or not tracker.resumption.awaits_read:
         return
@@ -67,6 +76,12 @@ def _edit_command_line(rank: RankContext, _suffix: str, words: list[str]) -> Non
         handover.trial.choose(1)
         handover.note_option_filled(shlex.join(added), checkpoint)
     _replace_starting_points(rank, words, _without(words, [_RESUME]), added)
+
+
+def _resets_adapter(words: Sequence[str]) -> bool:
+    """With PEFT in a settings file, or in other releases, it is the check of the resumed weights that finds a reset."""
+    version = getattr(sys.modules.get("lerobot"), "__version__", "")
+    return release_of(version) == (0, 4) and any(word.startswith("--peft.") for word in words)
 
 
 def _choose_checkpoint(rank: RankContext, handover: Handover) -> Checkpoint | None:
