@@ -1,7 +1,11 @@
 """Judges what the ranks do once their attempt is ending, and above all whether they are saving.
 
-A save may use any library, thread or child process, so it is recognized by its bytes. An *old child* is one
-that the rank has started before the fault, with all processes below it. It may be a logger.
+A save may use any library, thread or child process, so it is recognized by its bytes. A rank counts as saving while it
+or its children write LEAST_BYTES_PER_S besides their output, transfer BUSY_IO over TCP, or are blocked in a file
+system. Cleanup that sleeps inside `torch.save`, or while the job's folders do not answer, counts as blocked.
+
+An *old child* is one that the rank has started before the fault, with all processes below it. It may be a logger. So
+while the rank waits in a collective, outside a save that zrun has recognized, an old child must write BUSY_IO to count.
 """
 
 import math

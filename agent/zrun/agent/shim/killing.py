@@ -2,6 +2,7 @@
 
 A killed process may take long to exit, because the GPU's driver unpins its host memory page by page: 26 s for 243 GB in
 https://github.com/sgl-project/sglang/pull/32829. It holds its GPU until then, so the kill is not complete before.
+That wait does not count against `placement.wait`, and the job keeps its size.
 """
 
 import contextlib

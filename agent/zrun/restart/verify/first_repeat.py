@@ -3,6 +3,9 @@
 Only the first repeated step counts. Its loss follows from the saved weights alone, whereas later ones also depend on
 what many scripts do not restore, such as a scheduler.
 
+The loss proves nothing if the loader augments at random, if the step draws from a generator that was not restored, or
+if an unedited resume of this job has had another loss too.
+
 A state that the script does not save, such as a recurrent model's, changes that loss too. So the check never ends a job
 that asks for restarts, which would go on without zrun.
 """

@@ -1,4 +1,8 @@
-"""Finds the length of a DataLoader without calling a sampler of the script's, whose `__len__` may shuffle the data."""
+"""Finds the length of a DataLoader without calling a sampler of the script's, whose `__len__` may shuffle the data.
+
+A verdict on ranks that have taken different paths gives these lengths. For a stream or an unknown length, it gives the
+batches read so far. It has no figures for a node whose ranks have all exited with 0.
+"""
 
 import weakref
 from contextlib import suppress

@@ -36,7 +36,8 @@ def ended_without_proof(job: Job) -> list[tuple[Incident, Suspected]]:
 def wait_after_pauses_s(job: Job, stall: Stall) -> float:
     """Return the least wait for a job that has paused before: three times its longest pause.
 
-    Work, such as a recompilation, says nothing about how long a kernel or a lock may take.
+    Work, such as a recompilation, says nothing about how long a kernel or a lock may take. A pause before the first
+    step, or one in which the rank has worked within its phase's limit, counts only for that phase.
     """
     ended = ended_without_proof(job)
     survived_s = max(job.longest_pause_s, stall.survived_s)

@@ -6,6 +6,10 @@ selects the restart budget.
 
 A `RankPath` is one group of ranks at the same place, such as `rank 0 in all_reduce at train.py:20`. The groups come
 from `stall`, the hang detector's suspicion, or from `roll`, the roll call of the ranks' positions at a failure.
+
+The places show where the collectives have stopped matching, which can be later than the bug. If one rank skips one of
+several equal layers, its next all-gather still has the size that the others expect. A rank may also have run past its
+collective: on a GPU, where Python does not wait, or if a wrong size has aborted only the other rank.
 """
 
 from collections.abc import Sequence

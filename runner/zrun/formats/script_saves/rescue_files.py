@@ -6,6 +6,8 @@ its own shard there. The dead rank's shard then stays at an older step, and the 
 So the ranks keep each saved file that their cleanup replaces, and record that in the ledger. Once they have gone,
 `settle` puts those files back if the rescue save has left a mixture or a truncated file. Otherwise it deletes them, as
 the script had meant to. `path` and `place` are as in kept_files.py, and each place has a folder to itself.
+
+A warning names the files that were put back. After the last attempt on several nodes, only the agent's log has it.
 """
 
 import shutil

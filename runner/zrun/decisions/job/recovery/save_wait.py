@@ -2,6 +2,10 @@
 
 zrun cannot make an unedited loop save. But the loop can train on through the grace period, and be ended right after its
 own next save, which loses no work. The end of the grace period is reserved for the script's exit.
+
+SIGTERM comes about two steps after that save. A script that finishes during the wait has succeeded. The job ends as
+preempted if the script fails, or if a signal may have caused its end: a rank got SIGTERM from elsewhere, or the script
+handles SIGUSR1, SIGUSR2 or SIGHUP.
 """
 
 import math
