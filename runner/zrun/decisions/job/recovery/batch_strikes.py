@@ -108,7 +108,10 @@ def batch_failure_signature(job: Job, failure: Failure) -> str:
 
 
 def steps_to_synchronize(job: Job, failure: Failure | None) -> tuple[int, int] | None:
-    """Return the steps in which the retry must wait for the GPU, or None if the attempt has already done so."""
+    """Return the steps in which the retry must wait for the GPU, or None if the attempt has already done so.
+
+    A device error in such a step counts against that step, even if NCCL's watchdog aborts the rank before it can raise.
+    """
     if failure is None or _includes(job.spent.sync_steps, failure.step):
         return None
     return failure.device_error_steps
