@@ -11,6 +11,7 @@ WRITER_START_S: Final = 10.0
 """The time to signal the ranks, and for the snapshot's writer to import torch."""
 _WRITE_MARGIN_S: Final = 600.0
 _STALLED_BYTES_PER_S: Final = 20e6
+"""With the margin, the write of a snapshot is given up after 10 min plus 50 s per GB."""
 
 
 def write_limit_s(size: int) -> float:

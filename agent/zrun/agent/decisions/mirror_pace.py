@@ -15,6 +15,7 @@ _LONGEST_COPY_S: Final = 300.0
 _TRIAL_S: Final = 30.0
 """A copy runs for this long before its rate is judged."""
 _SLOW_RETRY_S: Final = 600.0
+"""The pause after a copy that was given up as too slow. Snapshots do not wait for a mirror meanwhile."""
 _MEMORY_RETRY_S: Final = 30.0
 _SEALING_S: Final = 30.0
 """How long the ranks wait for a copy to begin. The neighbour must first seal its snapshot, which completes it."""

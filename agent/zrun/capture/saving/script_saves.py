@@ -20,6 +20,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 _POLL_EVERY_S: Final = 30.0
+"""A snapshot follows each save of the script within this time, if the snapshots' share of the time allows one."""
 _LATENESS: Final = 1.25
 """The next save may take this many times the usual interval to come."""
 _REPORT_S: Final = 2.0

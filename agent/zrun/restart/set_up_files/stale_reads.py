@@ -23,6 +23,7 @@ from zrun.watch.rank.context import RankContext
 
 POLL_S: Final = 0.5
 _MOST_FILES: Final = 256
+"""A rank follows only this many old files, the first that it reads."""
 _REREAD_S: Final = 5.0
 """The time that a script has to read a changed file again, as one does that polls for a value of this attempt."""
 _LINGER_S: Final = 2 * POLL_S
@@ -30,7 +31,9 @@ _LINGER_S: Final = 2 * POLL_S
 _HOLD_S: Final = 4.0
 """The time that rank 0 gives a rank with a stale read to end the attempt, before the training can begin."""
 _AFTER_ERROR_S: Final = 30.0
+"""How long a rank that fails after reading an old file gives rank 0 to reach its process group."""
 _MOST_RESTARTS_IN_A_ROW: Final = 3
+"""After this many restarts for stale reads, another one only gets a warning."""
 
 
 @dataclass

@@ -24,6 +24,7 @@ from zrun.state.data.object_access import attributes_of, items_of
 from zrun.watch.objects.shards import inner_tensors, local_of
 
 _SAMPLES: Final = 16
+"""How many of a tensor's values are compared with the weight's."""
 _SPACING: Final = (math.sqrt(5) - 1) / 2
 """Irrational, so that the samples fall into different rows and columns of any matrix."""
 _MAX_DEPTH: Final = 3

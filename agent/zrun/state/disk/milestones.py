@@ -80,6 +80,9 @@ class DefaultMilestones:
 class RoomForSave:
     """Makes room for one of zrun's saves, of a known size.
 
+    As many milestones go as the save needs, or none if all would not be enough. Under a quota they go one at a time, up
+    to twice the size of the save.
+
     Several processes may write one snapshot. They pass the milestones that they have `seen` before they began, so that
     each can tell whether another has made room since.
     """

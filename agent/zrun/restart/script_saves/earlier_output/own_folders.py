@@ -19,6 +19,7 @@ CREATED: Final = "created"
 """A ledger event: the script creates this folder, or before its first step this file with a checkpoint's name."""
 _WORD: Final = re.compile(r"""[^\s'"`()\[\]<>,;=]+""")
 _SMALL_BYTES: Final = 1 << 20
+"""A folder without checkpoints or metrics is taken for output only up to this size."""
 
 
 class OwnFolders:

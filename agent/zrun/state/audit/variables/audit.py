@@ -18,6 +18,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import is_capturing
 
 _MAX_INTERVAL: Final = 256
+"""The most steps between two scans. Each save has a scan too."""
 _SCANS_PER_AGE: Final = 4
 """The interval between scans grows with the attempt: after 100 steps, it is 25. All ranks pause in the same step."""
 
