@@ -1,4 +1,4 @@
-"""Takes the same job through the same faults under zrun and its peers. docs/benchmarks.md describes the method.
+"""Takes the same job through the same faults under zrun and its peers. benchmarks/README.md has the method.
 
 __main__.py    the command, which starts one isolated job after the other
 launchers.py   each launcher's packages, settings and fault reports

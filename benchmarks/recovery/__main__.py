@@ -80,12 +80,12 @@ def main() -> None:
     failed = [f"{job} under {name}" for job, name in selected if not measure(path, job, name, options.faults)]
 
     results = Results.load(path)
-    print(f"\n{report.tables(results)}")
+    print(f"\n{report.ratio_table(results)}\n\n{report.tables(results)}")
     if failed:
         raise SystemExit(f"not finished: {', '.join(failed)}; the same command continues")
     if path == PUBLISHED and results.is_complete:
         report.publish(results)
-        print(f"wrote {report.MANUAL}")
+        print(f"wrote {report.MANUAL} and {report.METHODS}")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""Turns the results into the manual's tables."""
+"""Turns the results into a summary for the manual, and full tables for the page of methods."""
 
 import ast
-import re
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,9 +13,10 @@ from benchmarks.recovery.results import FAULTS, GUILTY_RANK, JOBS, Outcome, Resu
 from tests.support.repository import ROOT
 
 MANUAL: Final = ROOT / "docs" / "benchmarks.md"
+METHODS: Final = ROOT / "benchmarks" / "README.md"
 CHART: Final = ROOT / "docs" / "images" / "recovery.svg"
-NEXT_HEADING: Final = "### Each launcher's settings"
-"""The results stand before this heading of the manual."""
+RESULTS_HEADING: Final = "### Results\n\n"
+"""On both pages, the results stand between this heading and the next one."""
 
 
 def needed_lines(script: Path) -> int:
@@ -100,21 +100,30 @@ def tables(results: Results) -> str:
         "trainer": "the unedited Trainer script",
         "loop": f"the loop, with a limit of {results.settings.limit_s:g} s for hangs",
     }
-    parts = [ratio_table(results)]
+    parts = []
     for job, faults in JOBS.items():
         if any(results.cell(job, name, fault) for name in launchers_of(job) for fault in faults):
             parts += [f"These are the medians and ranges for {subjects[job]}:", fault_table(results, job)]
     return "\n\n".join([*parts, launcher_table(results)])
 
 
-def with_results(manual: str, results: Results) -> str:
-    """Return the text of the `manual` with these results in place of any earlier ones."""
-    before, after = manual.split(NEXT_HEADING)
-    before = re.sub(r"### Results\n[^#]*\Z", "", before)
-    picture = f"![{chart.TITLE}](images/{CHART.name})\n\n"
-    return f"{before}### Results\n\n{picture}{tables(results)}\n\n{NEXT_HEADING}{after}"
+def with_results(page: str, text: str) -> str:
+    """Return the `page` with this text in place of any earlier results."""
+    before, rest = page.split(RESULTS_HEADING)
+    after = rest[rest.index("\n\n#") :]
+    return f"{before}{RESULTS_HEADING}{text}{after}"
+
+
+def render(results: Results) -> dict[Path, str]:
+    """Return the new content of each file that shows the results."""
+    summary = f"![{chart.TITLE}](images/{CHART.name})\n\n{ratio_table(results)}"
+    return {
+        MANUAL: with_results(MANUAL.read_text(), summary),
+        METHODS: with_results(METHODS.read_text(), tables(results)),
+        CHART: chart.draw(results),
+    }
 
 
 def publish(results: Results) -> None:
-    MANUAL.write_text(with_results(MANUAL.read_text(), results))
-    CHART.write_text(chart.draw(results))
+    for path, text in render(results).items():
+        path.write_text(text)

@@ -69,18 +69,17 @@ def test_a_failed_recovery_is_shown():
 
 
 def test_new_results_replace_those_in_the_manual():
-    manual = report.MANUAL.read_text()
-    first = report.with_results(manual, full_results(own_s=1.0))
-    assert "| Trainer | A kill | torchrun | 0.25 x |" in first
-    assert report.with_results(first, full_results(own_s=2.0)) == report.with_results(manual, full_results(own_s=2.0))
+    first = report.render(full_results(own_s=1.0))
+    assert "| Trainer | A kill | torchrun | 0.25 x |" in first[report.MANUAL]
+    assert "| A kill | zrun | 0.5 | 1 of 1 | 1.0 | 9.0 | 3 |" in first[report.METHODS]
+    for page in (report.MANUAL, report.METHODS):
+        assert report.with_results(first[page], "newer") == report.with_results(page.read_text(), "newer")
 
 
 def test_the_manual_shows_the_stored_results_and_no_others():
-    manual = report.MANUAL.read_text()
     results = Results.load(PUBLISHED)
-    assert report.with_results(manual, results) == manual
     assert results.is_complete
-    assert chart.draw(results) == report.CHART.read_text()
+    assert report.render(results) == {path: path.read_text() for path in (report.MANUAL, report.METHODS, report.CHART)}
 
 
 def test_a_session_needs_its_import_its_creation_and_its_loop():
