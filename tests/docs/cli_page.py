@@ -12,7 +12,7 @@ HEAD = """\
 
 <!-- Generated from the commands' help by `python -m tests.docs.cli_page`. -->
 
-[`zrun launch`](#zrun-launch) runs a job file. [In front of your command](your-command.md) and [in place of torchrun](torchrun.md), zrun takes the options of [`zrun run`](#zrun-run).
+[`zrun launch`](#zrun-launch) runs a job file. [In front of your command](your-command.md) and [in place of torchrun](your-command.md#in-place-of-torchrun), zrun takes the options of [`zrun run`](#zrun-run).
 
 Unless its section shows a usage, a subcommand takes one optional `JOB`. That is a job's id, a unique prefix of an id, the path of a run directory, or a name, which stands for the newest job of that name. The default is your newest job, which the subcommand names on stderr if several jobs are live. zrun also [searches `./runs`](run-directory.md#finding-a-run).
 `DIR` is a checkpoint directory or its URL.
@@ -51,14 +51,25 @@ SHARED = {
     "--set": "Set a field of [job.yaml](job-yaml.md), as `a.b=c`. For `doctor`, it applies to the jobs of `--gpu`.",
     "--env": "Set a variable, as `K=V`, or copy `K` from this shell. The short form is `-e`.",
 }
+TORCHRUN_OPTIONS = """\
+These options of torchrun set [job fields](job-yaml.md):
+
+| Option | Meaning |
+|---|---|
+| `--max-restarts N` | Restart at most N times without progress, or never with 0. A job with this option [asks for restarts](faults.md#asking-for-restarts). Sets `restart.max_restarts`. |
+| `--nnodes N` | The number of nodes, or MIN:MAX. Sets `nodes`. |
+| `--nproc-per-node N` | The number of ranks on each node (default: 1). Sets `nproc_per_node`. |
+| `--numa-binding MODE` | Bind each rank to the CPUs near its GPU. Sets `numa_binding`. |
+| `--shutdown-timeout SECONDS` | The time that a stopping job has to save and exit. Sets `stop_grace`. |"""
+"""`zrun run` extends torchrun's parser, and its help lists only zrun's own options."""
 DETAILS = {
     "status": "inspecting.md#status",
     "dashboard": "inspecting.md#dashboard",
     "doctor": "doctor.md",
-    "drill": "drill.md",
+    "drill": "resume-checks.md#fault-drills",
     "profile": "slowness.md#profiling",
     "metrics": "inspecting.md#metrics",
-    "describe": "attributes.md",
+    "describe": "frameworks.md#attributes",
     "batches": "bad-data.md#bad-batches",
     "debug": "inspecting.md#debugging",
     "bundle": "troubleshooting.md#reporting-a-bug",
@@ -136,6 +147,8 @@ def format_command(name, command):
         rows = [format_option(option, context) for option in own_options]
         yield "\n".join(["| Option | Meaning |", "|---|---|", *rows])
 
+    if name == "run":
+        yield TORCHRUN_OPTIONS
     if aliases := [f"`zrun {alias}`" for alias, meant in ALIASES.items() if meant == name]:
         yield f"Other names: {', '.join(aliases)}."
     if name in DETAILS:
