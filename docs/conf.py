@@ -17,18 +17,25 @@ PAGES_BESIDE_THE_CODE = [
     "SECURITY.md",
     "examples/README.md",
     "dashboard/README.md",
+    "benchmarks/README.md",
     "benchmarks/records/README.md",
     "tests/README.md",
     "tests/golden/README.md",
     "tests/null_gpu/README.md",
 ]
+REDIRECTS = [
+    str(page.relative_to(ROOT))
+    for page in (ROOT / "docs").rglob("*.md")
+    if page.read_text().startswith("This page has moved")
+]
+"""The messages of earlier releases name these files. The site does not need them."""
 
 project = "zrun"
 release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 extensions = ["myst_parser"]
 root_doc = "README"
 include_patterns = ["README.md", "docs/**", *PAGES_BESIDE_THE_CODE]
-exclude_patterns = [".*", "dist", "runs"]
+exclude_patterns = [".*", "dist", "runs", *REDIRECTS]
 myst_heading_anchors = 4
 highlight_language = "text"
 smartquotes = False  # it would turn the two hyphens of an option into a dash
@@ -40,12 +47,12 @@ html_copy_source = False
 
 
 def navigation() -> dict[str, list[str]]:
-    """Group the pages by the heading or the bold label under which the manual's index lists them last."""
+    """Group the pages by the heading under which the manual's index lists them last."""
     caption = "Manual"
     captions = {"docs/README.md": caption}
     for line in (ROOT / "docs/README.md").read_text().splitlines():
-        if heading := re.match(r"## (.+)|- \*\*(.+?):\*\*", line):
-            caption = heading[1] or heading[2]
+        if heading := re.match(r"###? (.+)", line):
+            caption = heading[1]
         for link in re.findall(r"\]\(([\w/-]+\.md)\)", line):
             captions.pop(f"docs/{link}", None)
             captions[f"docs/{link}"] = caption

@@ -1,10 +1,10 @@
 """Checks that the manual's links resolve and that its reference pages cover the public interface."""
 
 import re
-from pathlib import Path
 from unittest.mock import MagicMock
 
 from tests.docs import cli_page
+from tests.docs.pages import DOCS, FILES, ROOT, TREES, anchors, is_redirect, links
 
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.main import cli
@@ -14,15 +14,6 @@ from zrun.core.errors import Exit
 from zrun.spec.launchers import torchrun
 from zrun.worker import Session
 
-ROOT = Path(__file__).resolve().parents[2]
-DOCS = ROOT / "docs"
-TREES = ("agent", "benchmarks", "dashboard", "deploy", "docs", "examples", "runner", "tests")
-FILES = [
-    path
-    for tree in TREES
-    for path in sorted((ROOT / tree).rglob("*"))
-    if path.is_file() and not {"runs", "drills", "__pycache__"} & set(path.relative_to(ROOT).parts)
-]
 PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *(path for path in FILES if path.suffix == ".md")]
 INTERNAL_VARIABLES = {
     "ZRUN_ATTEMPT_DIR",
@@ -58,21 +49,6 @@ INTERNAL_VARIABLES = {
 }
 
 
-def prose(page):
-    return re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
-
-
-def links(page):
-    for link in re.findall(r"\]\(([^):\s]+)\)", prose(page)):
-        path, _, anchor = link.partition("#")
-        yield (page.parent / path).resolve() if path else page, anchor
-
-
-def anchors(page):
-    headings = re.findall(r"^#+ (.+)", prose(page), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
 def reference(name):
     return (DOCS / "reference" / name).read_text()
 
@@ -89,7 +65,8 @@ def test_links_and_anchors_resolve():
 
 def test_the_index_lists_every_page():
     index = DOCS / "README.md"
-    assert set(DOCS.rglob("*.md")) - {target for target, _ in links(index)} == {index}
+    pages = {page for page in DOCS.rglob("*.md") if not is_redirect(page)}
+    assert pages - {target for target, _ in links(index)} == {index}
 
 
 def test_pages_named_in_source_exist():
@@ -128,7 +105,8 @@ def test_every_command_is_documented_with_its_options():
         shown = [option for option in command.params if not getattr(option, "hidden", False)]
         actual = {flag for option in shown for flag in option.opts if flag.startswith("--")}
         if name == "zrun run":  # it extends torchrun's parser instead of using click's
-            actual = {f"--{option}" for option in {*torchrun_form.PARSER.names} - {*torchrun.PARSER.names, "help"}}
+            own = {*torchrun_form.PARSER.names} - {*torchrun.PARSER.names, "help"}
+            actual = {f"--{option}" for option in {*own, *torchrun._FIELDS}}
         assert actual <= {*re.findall(r"--[a-z][a-z-]*", sections[name]), *shared_options(name)}, name
 
 

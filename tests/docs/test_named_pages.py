@@ -1,0 +1,50 @@
+"""A user may hold a message of any release, so each page that one names must still lead to its subject."""
+
+import re
+
+import pytest
+from tests.docs.pages import DOCS, FILES, ROOT, anchors, is_redirect, links
+
+NAMED = {
+    "data.md": "stream(self, epoch, start)",
+    "guides/checkpoints.md": "zrun save",
+    "guides/data.md": "stream(self, epoch, start)",
+    "guides/watchdog.md": "watchdog.patience",
+    "reference/adapters.md": "EngineAdapter",
+    "reference/capture-loop.md": "--capture-loop",
+    "reference/checkpoints.md": "zrun save",
+    "reference/cluster.md": "deploy/systemd",
+    "reference/faults.md": "restart.budgets",
+    "reference/faults.md#classes-and-budgets": "`hardware`",
+    "reference/hooks.md": "disable_hooks",
+    "reference/job-files.md#launching-again": "--fresh",
+    "reference/job-files.md#the-run-field": "once_per_node",
+    "reference/kubernetes.md": "zrun render",
+    "reference/loader.md": "stream(self, epoch, start)",
+    "reference/monitoring.md#notifications": "url_secret",
+    "reference/observe.md": "--observe",
+    "reference/other-scripts.md": "--restart-args",
+    "reference/security.md#secrets": "secrets:",
+    "reference/watchdog.md#patience": "watchdog.patience",
+    "reference/your-command.md#only-observing": "--observe",
+}
+"""The pages below docs/ that messages and help texts have named, each with words of its subject. Remove none."""
+
+
+@pytest.mark.parametrize(("name", "subject"), NAMED.items(), ids=NAMED)
+def test_a_named_page_leads_to_its_subject(name, subject):
+    path, _, anchor = name.partition("#")
+    page = DOCS / path
+    if is_redirect(page):
+        ((page, anchor),) = links(page)
+    assert not anchor or anchor in anchors(page)
+    assert subject in page.read_text()
+
+
+def test_each_page_that_a_message_names_is_listed():
+    packages = (ROOT / "runner", ROOT / "agent", ROOT / "dashboard")
+    sources = [path for path in FILES if path.suffix == ".py" and any(map(path.is_relative_to, packages))]
+    without_docstrings = (re.sub(r'""".*?"""', "", path.read_text(), flags=re.DOTALL) for path in sources)
+    named = {name for text in without_docstrings for name in re.findall(r"\bdocs/([\w/-]+\.md(?:#[\w-]+)?)", text)}
+    assert "reference/other-scripts.md" in named
+    assert named - NAMED.keys() == set()
