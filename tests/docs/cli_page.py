@@ -56,7 +56,7 @@ These options of torchrun set [job fields](job-yaml.md):
 
 | Option | Meaning |
 |---|---|
-| `--max-restarts N` | Restart at most N times without progress, or never with 0. A job with this option [asks for restarts](faults.md#asking-for-restarts). Sets `restart.max_restarts`. |
+| `--max-restarts N` | Restart at most N times without progress, or never with 0. Above 0, the job also [asks for restarts](faults.md#asking-for-restarts). Sets `restart.max_restarts`. |
 | `--nnodes N` | The number of nodes, or MIN:MAX. Sets `nodes`. |
 | `--nproc-per-node N` | The number of ranks on each node (default: 1). Sets `nproc_per_node`. |
 | `--numa-binding MODE` | Bind each rank to the CPUs near its GPU. Sets `numa_binding`. |

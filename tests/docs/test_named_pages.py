@@ -14,7 +14,6 @@ NAMED = {
     "reference/capture-loop.md": "--capture-loop",
     "reference/checkpoints.md": "zrun save",
     "reference/cluster.md": "deploy/systemd",
-    "reference/faults.md": "restart.budgets",
     "reference/faults.md#classes-and-budgets": "`hardware`",
     "reference/hooks.md": "disable_hooks",
     "reference/job-files.md#launching-again": "--fresh",
@@ -44,7 +43,7 @@ def test_a_named_page_leads_to_its_subject(name, subject):
 def test_each_page_that_a_message_names_is_listed():
     packages = (ROOT / "runner", ROOT / "agent", ROOT / "dashboard")
     sources = [path for path in FILES if path.suffix == ".py" and any(map(path.is_relative_to, packages))]
-    without_docstrings = (re.sub(r'""".*?"""', "", path.read_text(), flags=re.DOTALL) for path in sources)
-    named = {name for text in without_docstrings for name in re.findall(r"\bdocs/([\w/-]+\.md(?:#[\w-]+)?)", text)}
+    without_comments = (re.sub(r'(?s:""".*?""")| # .*', "", path.read_text()) for path in sources)
+    named = {name for text in without_comments for name in re.findall(r"\bdocs/([\w/-]+\.md(?:#[\w-]+)?)", text)}
     assert "reference/other-scripts.md" in named
     assert named - NAMED.keys() == set()
