@@ -72,7 +72,7 @@ def test_the_room_is_checked_again_after_a_save_and_before_the_next(start, monke
     monkeypatch.setattr(file_system, "free_bytes", lambda _: size + 100)
     job.save(2)
     assert not job.cache.check_disk_room()
-    assert "zrun writes no timed checkpoints" in capsys.readouterr().err
+    assert "zrun writes no periodic checkpoints" in capsys.readouterr().err
     monkeypatch.setattr(file_system, "free_bytes", lambda _: 4 * size)
     assert job.cache.check_disk_room()
 

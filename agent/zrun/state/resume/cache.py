@@ -120,7 +120,7 @@ class Cache:
                 f"and needs {format_size(disk.needed_bytes * self._needed_copies)}"
             )
             self._context.warn(
-                f"zrun writes no timed checkpoints of this training, because the disk of {self._directory} "
+                f"zrun writes no periodic checkpoints of this training, because the disk of {self._directory} "
                 f"{'has been full' if self._has_free_space else lack}; set checkpoint.dir to a larger disk"
             )
 

@@ -57,7 +57,7 @@ class FullDisk:
         if self._tracker is not None:
             self._tracker.ledger.append(_FREED, reports=self.report.get("reports", 0))
         self.report = None
-        self._context.say(f"the disk of {self._directory} has room again, so zrun resumes its timed checkpoints")
+        self._context.say(f"the disk of {self._directory} has room again, so zrun resumes its periodic checkpoints")
 
     def _may_exceed_quota(self, report: Entry, size: int) -> bool:
         """Return whether a quota may still refuse `size` bytes, although the disk has room for them.
