@@ -141,6 +141,7 @@ def test_a_job_file_loads(text):
 def test_the_commands_parse(script, monkeypatch):
     # A word that is no subcommand must be a program, and the examples name programs that need not be installed.
     installed = {"accelerate", "bash", "deepspeed", "llamafactory-cli", "make", "python", "swift", "torchrun", "uv"}
+    installed |= {"lerobot-train", "yolo"}
     monkeypatch.setattr("shutil.which", lambda word, **_: f"/env/bin/{word}" if word in installed else None)
     check_sh(script)
 
