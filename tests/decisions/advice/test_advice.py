@@ -234,8 +234,9 @@ def test_two_ranks_at_one_line_are_told_apart_by_their_functions():
     calls = {0: "lightning.fabric.utilities.distributed._sync_ddp", 1: "lightning.pytorch.core.module.backward"}
     lines = dict.fromkeys(calls, "train.py:32")
     stall = structs.replace(suspects(1, provable=True), kind="mismatched", sides=[0, 1], side_lines=lines, calls=calls)
-    first, advice, _ = verdict_of(fails(running(NO_RESTARTS).given(stall, After(4)), 1).given(After(5)))
-    assert first.endswith(f"rank 0 at train.py:32, inside {calls[0]}; rank 1 at train.py:32, inside {calls[1]}")
+    first, advice, text = verdict_of(fails(running(NO_RESTARTS).given(stall, After(4)), 1).given(After(5)))
+    assert first == "ranks 0-1 are in collectives that do not match at train.py:32"
+    assert f"rank 0 at train.py:32, inside {calls[0]}; rank 1 at train.py:32, inside {calls[1]}" in text
     assert "#17" not in first
     assert "the same collectives" in advice
 

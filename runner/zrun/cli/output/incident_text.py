@@ -12,7 +12,7 @@ from typing import Final
 
 from zrun.cli.output.console import one_line
 from zrun.cli.output.long_errors import complete_error, wrap_error
-from zrun.cli.output.verdict_rows import LABEL_WIDTH, LINE_WIDTH, row, rows
+from zrun.cli.output.verdict_rows import LABEL_WIDTH, LINE_WIDTH, row, rows, wrapped
 from zrun.core.diagnosis.dcp_errors import CHECKPOINT_EXCEPTION
 from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
@@ -149,7 +149,7 @@ def format_cause(incident: IncidentSummary) -> list[str]:
     if at:
         lines.append(row("at", ", ".join(at)))
     if incident["waiting"]:
-        lines.append(row("waiting", incident["waiting"]))
+        lines += wrapped(f"  {'waiting':<{LABEL_WIDTH}}", incident["waiting"])
 
     lines += rows("stack", incident["frames"][-_MAX_FRAMES:])
     return [*lines, *rows("why", incident["because"][:_MAX_REASONS]), *_format_aftermath(incident)]
@@ -179,7 +179,7 @@ def format_evidence(incident: IncidentSummary, origin: IncidentSummary) -> list[
         step_rows[0] += f", in attempt {origin['attempt']}; the message above is from attempt {incident['attempt']}"
     lines += step_rows
     if incident["waiting"]:
-        lines.append(row("waiting", incident["waiting"]))
+        lines += wrapped(f"  {'waiting':<{LABEL_WIDTH}}", incident["waiting"])
 
     # An incident from release 0.4.0 or earlier has no description, and gives its reasons only in `because`.
     reasons = incident["details"] if incident["description"] else incident["because"]

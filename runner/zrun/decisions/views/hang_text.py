@@ -39,7 +39,8 @@ def describe_hang(event: Suspected, line: str | None) -> str:
         return f"the ranks have not connected: {who} stalled{_in_collective(event)}{at}"
     if event.kind in _AMONG_RANKS:
         lines = ", ".join(dict.fromkeys(event.side_lines.values()))
-        return f"{who} {_AMONG_RANKS[event.kind]}{f' at {lines}' if lines else at}"
+        involved = format_ranks([*event.ranks, *event.sides])
+        return f"{involved} {_AMONG_RANKS[event.kind]}{f' at {lines}' if lines else at}"
     if event.kind == "device-stuck":
         return f"the device of {who} is stuck"
     if event.kind == "slow":
