@@ -101,7 +101,8 @@ def test_a_load_after_a_warm_up_is_a_resume(make_job):
     job.until("the warm-up counts as the attempt's start", lambda: "attempt 2 began at step 1" in job.output())
     (job.folder / "go on").touch()
     assert job.finish() == 0, job.story()
-    assert "by setting its --from_resume" in job.output()
+    # The steps are so fast that the job may end before the console's notice is due.
+    assert '"how": "by setting its --from_resume (untried)"' in (job.run_dir / "events.jsonl").read_text()
     assert job.verdict["resume_risks"] == []
     second = job.verdict["attempts"][1]
     assert (second["resumed_step"], second["resume_verified"]) == (3 + 10, True)

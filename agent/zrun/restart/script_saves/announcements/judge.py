@@ -1,6 +1,6 @@
 """Works out whether and how a restart would use a save of the script's own, and announces the save with those terms.
 
-For example, a script that has written `last.pt` may be resumed "by setting its --resume, which is untried so far".
+For example, a script that has written `last.pt` may be resumed "by setting its --resume (untried)".
 
 An *export* is a save with weights, but without the optimizer's state.
 """
