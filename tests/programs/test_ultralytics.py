@@ -191,6 +191,20 @@ def test_on_two_devices_the_finished_first_stage_is_skipped(new_folder):
     assert sorted(path.name for path in folder.results.iterdir()) == ["first", "second"]
 
 
+def test_a_finished_stage_whose_folder_zrun_does_not_know_runs_again(new_folder):
+    folder = new_folder("job", TWO)
+    words = folder.write_script(
+        "from ultralytics.models.yolo.detect import DetectionTrainer",
+        "class OwnTrainer(DetectionTrainer):",
+        "    def setup_model(self): pass",
+        'for name, epochs in (("first", 1), ("second", 2)):',
+        f'    YOLO("../tiny.pt").train(OwnTrainer, **SETTINGS | {{"epochs": epochs}}, **{TWO}, name=name)',
+    )
+    assert folder.run(ZRUN, *words, faults=[("preempt", "second 2")]) == PREEMPTED
+    assert folder.run(ZRUN, *words) == 0
+    assert folder.epochs == "first 1, second 1, second 2, first-2 1, second-2 1, second-2 2"
+
+
 def test_an_equal_second_training_does_not_continue_the_first(new_folder):
     folder = new_folder("job")
     words = folder.write_script(

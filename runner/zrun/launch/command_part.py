@@ -34,6 +34,7 @@ from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.formats.script_saves.ultralytics_calls import read_calls
 from zrun.launch import (
     command_record,
     finished_launches,
@@ -90,8 +91,10 @@ class CommandPart(RunObserver):
         """Called with the run once it is chosen, before its ranks start."""
 
         invocation = launch_command.describe(spec, context, folder.started_at())
-        if key := folder.find_training_key(spec.run[0]):
-            invocation = invocation.with_generated_script(key)
+        self._training_key = folder.find_training_key(spec.run[0])
+        """Set if a library has generated the launch's script."""
+        if self._training_key is not None:
+            invocation = invocation.with_generated_script(self._training_key)
         self._script = _name_script(spec, invocation, context)
         earlier_scripts = folder.note("names", self._script)
         repeat_index = earlier_scripts.count(self._script)  # 0 for the first launch of this script
@@ -236,6 +239,9 @@ class CommandPart(RunObserver):
         if run is None or run.state != JobState.SUCCEEDED or self._requested_run is not None:
             return False
         if is_untrained_stage(run.folder):  # it runs again, like any other line of the command
+            return False
+        # The library goes on to load the results, so the run must say where they are.
+        if self._training_key is not None and not read_calls(run.folder, self._training_key):
             return False
         earlier = self._read_earlier(run.folder)
         rules = SkipRules(self._matcher, self._context.options, self._command_folder)

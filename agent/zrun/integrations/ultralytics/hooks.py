@@ -185,8 +185,10 @@ class _Trainings:
         handover.option = handover.option or Option("resume", is_set=False)
 
         if training.resumed_by_zrun is None:
-            found = digest.take_digest(last, self._tracker.paused) if training.is_recorded and last.exists() else None
-            self._record(training, ultralytics_calls.BEGAN, last=str(last), found=found)
+            old_digest = (
+                digest.take_digest(last, self._tracker.paused) if training.is_recorded and last.exists() else None
+            )
+            self._record(training, ultralytics_calls.BEGAN, last=str(last), found=old_digest)
         elif rank.rank == 0:
             rank.say(f"resuming Ultralytics from {last}")
 

@@ -17,7 +17,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.formats.script_saves.ledger import Entry
+from zrun.core.run_dir import RunFolder
+from zrun.formats.script_saves.ledger import Entry, Ledger
 
 BEGAN: Final = "ultralytics-began"
 SAVING: Final = "ultralytics-saving"
@@ -69,6 +70,16 @@ def replay_calls(entries: Iterable[Entry]) -> dict[str, Call]:
             call = replace(call, has_returned=True)
         calls[entry["key"]] = call
     return calls
+
+
+def read_calls(run: RunFolder, description: str) -> list[Call]:
+    """Return a run's calls that have this description. Those of another user's run may be unreadable."""
+    try:
+        # Reading covers all nodes. The node, attempt and rank matter only for writing.
+        entries = Ledger(run.node(""), attempt=0, rank=0).read()
+    except PermissionError:
+        return []
+    return [call for key, call in replay_calls(entries).items() if key.startswith(description)]
 
 
 def describe_call(trainer_class: type, arguments: Mapping[str, Any], earlier_folders: Sequence[Path] = ()) -> str:

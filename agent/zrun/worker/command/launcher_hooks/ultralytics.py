@@ -11,7 +11,7 @@ torchrun. Afterwards it loads the results from that folder. These hooks run in t
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,8 +20,7 @@ from typing import Any, Final
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
-from zrun.formats.script_saves.ledger import Ledger
-from zrun.formats.script_saves.ultralytics_calls import Call, describe_call, replay_calls
+from zrun.formats.script_saves.ultralytics_calls import describe_call, read_calls
 from zrun.worker.command.earlier_launches import would_resume
 
 _MODULE: Final = "ultralytics.engine.trainer"
@@ -87,8 +86,8 @@ class _Launches:
         if request is None:
             return
         # Each launch notes the path of its record, which lies in its run.
-        runs = (Path(record).parent for record in reversed(self._folder.notes("records")))
-        call = next((call for run in runs for call in _read_calls(run, request.key)), None)
+        runs = (RunFolder(Path(record).parent) for record in reversed(self._folder.notes("records")))
+        call = next((call for run in runs for call in read_calls(run, request.key)), None)
         if call is None or call.folder == trainer.save_dir:
             return
         for name in ("wdir", "last", "best", "csv"):
@@ -102,18 +101,10 @@ def _has_unfinished_launch(context: CommandContext, key: str, output: Path) -> b
     """Whether a run that this command may continue has saved this training in `output`."""
     if "fresh" in context.options:
         return False
-    runs = {record.parent for record in Path(context.runs).glob("*/launch-*.json")}
+    runs = map(RunFolder, {record.parent for record in Path(context.runs).glob("*/launch-*.json")})
     return any(
         call.folder == output and call.has_saved
         for run in runs
-        if would_resume(context, RunFolder(run))
-        for call in _read_calls(run, key)
+        if would_resume(context, run)
+        for call in read_calls(run, key)
     )
-
-
-def _read_calls(run: Path, key: str) -> Iterator[Call]:
-    """Yield the run's training, if it has this key. Another user's run may be unreadable."""
-    with suppress(PermissionError):
-        # Reading covers all nodes. The node, attempt and rank matter only for writing.
-        calls = replay_calls(Ledger(RunFolder(run).node(""), attempt=0, rank=0).read())
-        yield from (call for name, call in calls.items() if name.startswith(key))

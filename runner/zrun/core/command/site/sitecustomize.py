@@ -16,8 +16,9 @@ _FOLDER = os.path.dirname(__file__)
 # This folder makes zrun importable in an interpreter that lacks it, without exposing any other package.
 _RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path")
 _LIGHTNING = ("lightning", "lightning_fabric", "pytorch_lightning")
-_PACKAGES = ("torch.distributed.launcher", "accelerate.commands") + _LIGHTNING  # noqa: RUF005 - Python 2 has no *
-_LIBRARIES = ("torch", "transformers") + _LIGHTNING  # noqa: RUF005
+_LAUNCHING_PACKAGES = ("torch.distributed.launcher", "accelerate.commands", "ultralytics.engine")
+_PACKAGES = _LAUNCHING_PACKAGES + _LIGHTNING
+_LIBRARIES = ("torch", "transformers") + _LIGHTNING  # noqa: RUF005 - Python 2 has no *
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "deepspeed.launcher.launch")
 _OLDEST_PYTHON = (3, 10)
 
