@@ -54,6 +54,17 @@ def test_a_hang_has_the_same_headline_in_every_view(capsys):
     assert "\n  waiting   rank 0, in all_reduce #10\n" in views["verdict"]
 
 
+def test_the_advice_for_a_deadlock_that_returns_names_the_workers_line(capsys):
+    job = deadlocking()
+    step = job.step
+    job.stall("locked")
+    job.restart().train(0.4 * (step - job.step))
+    job.step = step
+    job.stall("locked")
+    end_attempt(job)
+    assert "fix the hang at data.py:9" in " ".join(render(job.play, capsys)["verdict"].split())
+
+
 @pytest.mark.parametrize(
     ("settings", "restarts"),
     [

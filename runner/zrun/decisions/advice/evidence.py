@@ -18,6 +18,7 @@ from zrun.core.strings.formatting import format_size
 from zrun.decisions.advice.full_gpu import add_gpu_figures
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.advice.waits import add_wait, find_timeout
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, is_own_error, root_cause_weight, short_type, text_of
 from zrun.decisions.root_cause.disagreement import is_refused_by_ddp, ranks_disagree
@@ -129,6 +130,9 @@ def _describe_place(incident: Incident, verdict: Verdict, cause: Cause) -> str:
     failure = verdict.failure
     # For a hang, the detector's suspicion has a line too.
     stall = incident.suspected if verdict.fault is FaultClass.HANG else None
+    # A rank only waits for its deadlocked loader worker.
+    if stall is not None and stall.loader_line and stall.stall is not None and stall.stall.activity is Activity.LOCKED:
+        return f" at {stall.loader_line}"
     where = (failure.where if failure else None) or (stall.where if stall else None)
     # If the rank was deep in a library, the user's line is only a call such as fit(), and is not worth naming.
     if not where or find_library_call(incident):
