@@ -43,8 +43,9 @@ def check_faults(tool, trial):
     assert [(fault.kind, fault.step) for fault in trial.faults] == [(one.kind, one.step) for one in tool.faults]
     assert len(list(trial.job.folder.glob("runs/*/verdict.json"))) == 1, "the same command began another run"
     incidents = [one for one in trial.job.verdict["incidents"] if one["rank"] is not None and not one["suspicion"]]
-    blamed = [(one["rank"], one["class"]) for one in incidents]
-    assert blamed == [(tool.ranks - 1, CLASSES[one.kind]) for one in tool.faults if one.kind in CLASSES]
+    assert [one["class"] for one in incidents] == [CLASSES[one.kind] for one in tool.faults if one.kind in CLASSES]
+    if tool.names_the_rank:
+        assert {one["rank"] for one in incidents} == {tool.ranks - 1}
 
 
 def check_resumes(tool, trial):

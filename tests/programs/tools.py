@@ -34,6 +34,10 @@ class Tool:
     faults: tuple[PlannedFault, ...]
     source: str = "zrun"
     """Where zrun must promise that a restart continues, as `resume_point` names it."""
+    first_source: str | None = None
+    """The same at the first fault, if zrun learns only from a restart that the tool finds its checkpoint."""
+    names_the_rank: bool = True
+    """Whether zrun must name the rank that a fault has struck."""
     is_repeatable: bool = True
     """Whether two undisturbed runs have the same weights."""
     exact_outputs: tuple[str, ...] = ()
@@ -96,6 +100,48 @@ AXOLOTL = LORA | {
     "bf16": False,
     "max_memory": {"cpu": "1GiB"},  # or several ranks would load the model onto GPUs
     "ddp_backend": "gloo",
+}
+TORCHTUNE = {
+    "output_dir": "output",
+    "model": {
+        "_component_": "torchtune.models.qwen2.qwen2",
+        "vocab_size": 264,
+        "num_layers": 1,
+        "num_heads": 2,
+        "num_kv_heads": 2,
+        "embed_dim": 16,
+        "intermediate_dim": 32,
+        "max_seq_len": 512,
+    },
+    "tokenizer": {
+        "_component_": "torchtune.models.qwen2.qwen2_tokenizer",
+        "path": "../vocab.json",
+        "merges_file": "../merges.txt",
+        "special_tokens_path": "../special.json",
+    },
+    "dataset": {"_component_": "torchtune.datasets.alpaca_dataset", "source": "json", "data_files": "../sums.json"},
+    "checkpointer": {
+        "_component_": "torchtune.training.FullModelHFCheckpointer",
+        "checkpoint_dir": "../model",
+        "checkpoint_files": ["model.safetensors"],
+        "output_dir": "output",
+        "model_type": "QWEN2",
+    },
+    "optimizer": {"_component_": "torch.optim.AdamW", "lr": 0.01},
+    "loss": {"_component_": "torch.nn.CrossEntropyLoss"},
+    "metric_logger": {"_component_": "torchtune.training.metric_logging.DiskLogger", "log_dir": "output/logs"},
+    "resume_from_checkpoint": False,
+    "seed": 1,
+    "shuffle": True,
+    "batch_size": 3,
+    "epochs": 5,
+    "max_steps_per_epoch": None,
+    "gradient_accumulation_steps": 1,
+    "optimizer_in_bwd": False,
+    "enable_activation_checkpointing": False,
+    "compile": False,
+    "device": "cpu",
+    "dtype": "fp32",
 }
 WITH_HANG = (PlannedFault("kill", 7, 4), PlannedFault("hang", 10, 8), PlannedFault("preempt", 11, 8))
 BETWEEN_TENS = (PlannedFault("kill", 16, 10), PlannedFault("preempt", 34, 30))
@@ -217,5 +263,63 @@ TOOLS = {
         source="start",  # zrun sees neither its steps nor its saves
         files={"train.py": (HERE / "drivers/keras_fit.py").read_text()},
         env={"KERAS_BACKEND": "torch", "KERAS_HOME": "{top}/keras"},
+    ),
+    "composer": Tool(
+        title="Composer",
+        packages="composer",
+        shown="composer -n 2 train.py",
+        command="composer -n 2 --master_port {port} ../train.py",
+        steps=60,
+        faults=BETWEEN_TENS,
+        source="script",
+        first_source="start",
+        exact_outputs=("model.pt",),
+        files={"train.py": (HERE / "drivers/composer_fit.py").read_text()},
+        needs_torchvision=True,
+    ),
+    "ray": Tool(
+        title="Ray Train",
+        packages="ray",
+        shown="python train.py",
+        command="python ../train.py",
+        steps=60,
+        faults=BETWEEN_TENS,
+        source="start",  # Ray copies each save out of a temporary folder, in native code
+        names_the_rank=False,  # zrun reports the error that the driver then raises, as rank 0's
+        exact_outputs=("model.pt",),
+        files={
+            "train.py": (HERE / "drivers/ray_train.py").read_text(),
+            "ray_bootstrap_config.yaml": "{}",  # or Ray asks the clouds' metadata services, even without statistics
+        },
+        env={
+            "HOME": "{top}",
+            "RAY_USAGE_STATS_ENABLED": "0",
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on Linux too, Ray then binds to loopback
+        },
+    ),
+    "ignite": Tool(
+        title="Ignite",
+        packages="ignite",
+        shown="torchrun --nproc-per-node 2 train.py",
+        command="torchrun --standalone --nproc-per-node 2 ../train.py",
+        options=("--restart-args=--resume_from={checkpoint}",),
+        steps=60,
+        faults=BETWEEN_TENS,
+        source="script",
+        files={"train.py": (HERE / "drivers/ignite_fit.py").read_text()},
+    ),
+    "torchtune": Tool(
+        title="torchtune",
+        packages="torchtune",
+        shown="tune run full_finetune_single_device …",
+        command="tune run full_finetune_single_device --config ../full.yaml",
+        options=("--restart-args=resume_from_checkpoint=True checkpointer.checkpoint_files=[{checkpoint}]",),
+        ranks=1,
+        steps=60,
+        faults=(PlannedFault("kill", 18, 12), PlannedFault("preempt", 28, 24)),
+        source="script",
+        exact_outputs=("output/epoch_4/*.safetensors",),
+        files={"full.yaml": json.dumps(TORCHTUNE)},
+        inputs="sums_with_vocabulary.py",
     ),
 }

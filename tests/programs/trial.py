@@ -156,9 +156,12 @@ class Trial:
 
     def _wait_for_promise(self):
         """The status lags behind the ranks."""
+        source = self._tool.source
+        if self._tool.first_source and not self.promises:
+            source = self._tool.first_source
 
         def promise():
             point = self.job.status().get("resume_point")
-            return point if point and point["source"] == self._tool.source else None
+            return point if point and point["source"] == source else None
 
-        return self.job.until(f"a resume point with the source {self._tool.source}", promise, within_s=5, every_s=0.1)
+        return self.job.until(f"a resume point with the source {source}", promise, within_s=5, every_s=0.1)

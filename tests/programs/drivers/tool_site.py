@@ -4,10 +4,12 @@ It keeps no state and no file, so there is nothing that a resume could restore. 
 """
 
 import hashlib
+import inspect
 import json
 import os
 import socket
 import sys
+import traceback
 
 
 def report(moment, weights):
@@ -26,8 +28,10 @@ def report(moment, weights):
         connection.recv(1)
 
 
-def _weights(optimizer):
-    return [one for group in optimizer.param_groups for one in group["params"]]
+def _report_update(moment, optimizer):
+    # Before torch loads an optimizer's state, it may create that state with a step that changes no weight.
+    if all(frame.f_code.co_name != "_init_optim_state" for frame, _ in traceback.walk_stack(inspect.currentframe())):
+        report(moment, [one for group in optimizer.param_groups for one in group["params"]])
 
 
 class _Finder:
@@ -40,8 +44,8 @@ class _Finder:
             self.is_installed = True
             from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-            register_optimizer_step_pre_hook(lambda optimizer, *_: report("before", _weights(optimizer)))
-            register_optimizer_step_post_hook(lambda optimizer, *_: report("after", _weights(optimizer)))
+            register_optimizer_step_pre_hook(lambda optimizer, *_: _report_update("before", optimizer))
+            register_optimizer_step_post_hook(lambda optimizer, *_: _report_update("after", optimizer))
 
 
 sys.meta_path.insert(0, _Finder())
