@@ -48,7 +48,7 @@ def _variables(*names):
     return "|".join(f"variable {name}" for name in names)
 
 
-_DETAIL = rb"  (?:hint:|the loss of|(?:at|after|waiting|where|why|hint|more|decided|next) +| {9}) .*\n"
+_DETAIL = rb"  (?:hint:|losing|(?:at|after|waiting|where|why|hint|more|decided|next) +| {9}) .*\n"
 _COLOUR = rb"(?:\x1b\[[\d;]+m)*"
 _SECOND_ATTEMPT = (
     rules.becomes("starts", 1, 2),

@@ -113,6 +113,6 @@ def advise_on_unused_save(
             f"{_explain_placeholder(checkpoint)}"
         )
     return (
-        "zrun has found no resume option. If the script has no code for resuming, add a Session; "
-        "if it has, see docs/reference/other-scripts.md."
+        "zrun has found no resume option, and needs none if the script finds its checkpoint itself. "
+        "Otherwise see docs/reference/other-scripts.md, or add a Session."
     )

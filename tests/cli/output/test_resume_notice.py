@@ -101,8 +101,8 @@ def test_a_late_first_mirror_and_the_first_checkpoint_are_said():
 
     said = lines(*[unmirrored] * 5, *later)
     assert said == [
-        "zrun\n  the loss of a node may make the job start over",
-        "zrun\n  the loss of one node would cost no more\n  the loss of all nodes would make it start over",
-        "zrun\n  the loss of one node would cost no more\n  the loss of all nodes would make it use the disk",
+        "zrun\n  losing a node may make the job start over",
+        "zrun\n  losing one node would cost no more\n  losing all nodes would make it start over",
+        "zrun\n  losing one node would cost no more\n  losing all nodes would make it use the disk",
     ]
     assert lines(unmirrored, *later) == said[1:]

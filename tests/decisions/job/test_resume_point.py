@@ -151,7 +151,7 @@ def test_a_missing_mirror_says_what_the_loss_of_a_node_would_cost():
     job = running(spec_of(nodes=2), "ab").given(ZRUN, committed(1, 40)).job
     assert resume_point_view(job, 95, ["", ""])["missing_mirror"] is None
     assert describe_losses(resume_point_view(job, 95, ["", "a has no mirror"])) == [
-        "a has no mirror, so the loss of a node may make the job resume from zrun's checkpoint of step 40"
+        "a has no mirror, so losing a node may make the job resume from zrun's checkpoint of step 40"
     ]
 
 
@@ -165,15 +165,15 @@ def test_the_loss_of_one_node_leads_to_the_step_that_all_have_mirrored(mirrored,
         name: LiveNode(newest_snapshot=(95, 1), mirrored_step=step) for name, step in zip("ab", mirrored, strict=True)
     }
     assert describe_losses(job_view(play.job, play.now, nodes)["resume_point"]) == [
-        f"the loss of one node would {after_node}",
-        "the loss of all nodes would make it resume from zrun's checkpoint of step 40",
+        f"losing one node would {after_node}",
+        "losing all nodes would make it resume from zrun's checkpoint of step 40",
     ]
 
 
 def test_a_single_node_falls_back_to_the_disk_if_that_is_older():
     play = running().given(ZRUN)
     assert describe_losses(resume_point_view(play.job, 95)) == [
-        "the loss of its node would make it start over from step 1, because there is no checkpoint yet"
+        "losing its node would make it start over from step 1, because there is no checkpoint yet"
     ]
     assert describe_losses(resume_point_view(play.given(committed(1, 95)).job, 95)) == []
 

@@ -51,7 +51,7 @@ def test_snapshots_wait_for_a_slow_mirror_which_is_reported_until_it_exists(make
     def point():
         return job.status()["resume_point"] or {}
 
-    notice = "node a has no mirror on node b (the copy is not complete yet), so the loss of a node may make the job"
+    notice = "node a has no mirror on node b (the copy is not complete yet), so losing a node may make the job"
     job.until("the notice", lambda: notice in job.output(), 60)
     mirrored_step = point()["step"]
     job.until("the mirror", lambda: point()["missing_mirror"] is None, 60)

@@ -116,15 +116,15 @@ def describe_losses(point: ResumePointStatus) -> list[str]:
         return []
     # A single-node job has no separate answer for the loss of one node.
     if after_one is None:
-        return [f"the loss of its node would make it {after_all['text']}"]
+        return [f"losing its node would make it {after_all['text']}"]
 
     # Losing one node is as bad as losing all. `missing_mirror` may say why the snapshot has no mirror.
     if after_one["step"] <= after_all["step"]:
         reason = f"{point['missing_mirror']}, so " if point.get("missing_mirror") else ""
-        return [f"{reason}the loss of a node may make the job {after_one['text']}"]
+        return [f"{reason}losing a node may make the job {after_one['text']}"]
 
     consequence = "cost no more" if after_one["step"] >= point["step"] else f"make it {after_one['text']}"
-    return [f"the loss of one node would {consequence}", f"the loss of all nodes would make it {after_all['text']}"]
+    return [f"losing one node would {consequence}", f"losing all nodes would make it {after_all['text']}"]
 
 
 def _settling_time_s(point: ResumePointStatus) -> float:
