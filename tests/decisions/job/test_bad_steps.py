@@ -71,7 +71,7 @@ def twice_on(step, indices, **facts):
 )
 def test_the_only_sample_that_skipped_steps_share_is_named(first, second, exception, is_named):
     job = after(*twice_on(61, first), *twice_on(70, second, exception=exception))
-    remark = "sample 137 is the only one in every batch that was skipped for IndexError at train.py:10"
+    remark = "the batches that were skipped for IndexError at train.py:10 share only sample 137"
     assert job.quarantined == ["s000061", "s000070"]
     assert job_view(job, 1000.0, {})["warnings"] == [remark] * is_named
     assert verdict_view(job)["skipped_data"]["s000070"].endswith(f"; {remark}") is is_named

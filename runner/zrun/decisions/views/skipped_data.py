@@ -30,7 +30,7 @@ def name_shared_samples(job: Job) -> dict[str, str]:
         shared = {str(index) for index in first}.intersection(*(map(str, indices) for indices in others))
         if others and len(shared) == 1:
             last_entry = list(batches)[-1]
-            remarks[last_entry] = f"sample {shared.pop()} is the only one in every batch that was skipped for {error}"
+            remarks[last_entry] = f"the batches that were skipped for {error} share only sample {shared.pop()}"
     return remarks
 
 
