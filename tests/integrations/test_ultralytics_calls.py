@@ -1,7 +1,5 @@
 """Which Ultralytics training a restart continues. tests/programs/test_ultralytics.py runs the real library."""
 
-from pathlib import Path
-
 import pytest
 
 from zrun.formats.script_saves import ultralytics_calls as calls
@@ -50,12 +48,16 @@ def test_the_training_that_was_active_last_comes_last():
     assert list(replay(BEGAN | first, BEGAN, SAVING | first, {"event": "written"})) == ["a", "first"]
 
 
-def test_a_second_stage_is_the_same_call_after_the_first_has_moved():
-    def describe(first_folder, source):
-        return calls.describe_call(dict, {"model": f"{source}/weights/best.pt"}, [Path(first_folder)])
+def test_a_second_stage_is_the_same_call_after_the_first_has_run_again():
+    def describe(source, *first_entries):
+        return calls.describe_call(
+            dict, {"model": f"{source}/weights/best.pt"}, [replay(*first_entries)["a"].all_folders]
+        )
 
-    assert describe("/runs/train", "/runs/train") == describe("/runs/train-3", "/runs/train-3")
-    assert describe("/runs/train", "/runs/train") != describe("/runs/train", "/runs/train-2")
+    again = BEGAN | {"last": "/runs/train-3/weights/last.pt"}
+    assert describe("/runs/train-3", BEGAN, again) == describe("/runs/train", BEGAN)
+    assert describe("/runs/train", BEGAN, again) == describe("/runs/train", BEGAN)
+    assert describe("/runs/train-2", BEGAN, again) != describe("/runs/train", BEGAN)
 
 
 def test_a_rewritten_dataset_makes_another_call(tmp_path):

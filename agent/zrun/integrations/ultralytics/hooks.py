@@ -60,8 +60,8 @@ class _Trainings:
         self._earlier_calls = replay_calls(tracker.entries)
         self._by_trainer: weakref.WeakKeyDictionary[Any, _Training] = weakref.WeakKeyDictionary()
         self._call_counts: Counter[str] = Counter()
-        self._folders: list[Path] = []
-        """Those of the trainings that this process has begun."""
+        self._folders: list[tuple[Path, ...]] = []
+        """For each training that this process has begun, its folders in all attempts."""
         self._guard = RestoreGuard("the resume of Ultralytics", rank.warn)
         self._guard.is_restoring = bool(self._earlier_calls)  # an error must not make the training start over
 
@@ -136,8 +136,11 @@ class _Trainings:
             weights = interrupted.last.parent
             what = f"Ultralytics had finished its last epoch, and has saved its weights in {weights}"
             validation = shlex.join(["yolo", "val", f"model={weights / 'best.pt'}"])
-            repetition = f"To train again from the first epoch, run `zrun resume {env.get(env.JOB)}`"
-            end_job(self._rank, TRAINING_REPEATED, what, f"run `{validation}` for the final validation. {repetition}")
+            hint = (
+                f"run `{validation}` for the final validation. Whatever follows this training in a script has not run. "
+                f"To train again from the first epoch, run `zrun resume {env.get(env.JOB)}`"
+            )
+            end_job(self._rank, TRAINING_REPEATED, what, hint)
 
         advice = f"Ultralytics cannot skip the finished training in {call.folder}, so that runs again."
         if interrupted is not None and progress is Progress.RESUMABLE:
@@ -178,7 +181,8 @@ class _Trainings:
     def _begin(self, trainer: Any, training: _Training) -> None:
         rank = self._rank
         last = Path(trainer.last)
-        self._folders.append(Path(trainer.save_dir))
+        earlier_call = self._earlier_calls.get(training.key)
+        self._folders.append((Path(trainer.save_dir), *(earlier_call.all_folders if earlier_call else ())))
         training.is_recorded = rank.rank == 0
         training_of(rank).protection_reporter.is_library_loop = True
         handover = self._tracker.handover

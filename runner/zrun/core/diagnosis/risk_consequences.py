@@ -13,7 +13,7 @@ CONSEQUENCES: Final = {
     "data-differs-across-ranks": "the training loses or repeats samples",
     "another-training": "the command cannot continue its earlier run",
     "unfinished-training": "a new run could overwrite an unfinished one",
-    "training-repeated": "a restart could overwrite the trained weights",
+    "training-repeated": "a restart would repeat the training",
     "edited-training": "the restart would run another training",
     # Saved work is lost.
     "checkpoint-destroyed": "the saved progress is lost",

@@ -1218,7 +1218,6 @@ _LAUNCHERS: Final = (
             Hook("BaseTrainer.check_resume", "Notes the training's arguments"),
             Hook("generate_ddp_command", "Identifies the launch by them, and keeps an unfinished one's folder"),
             Hook("ddp_cleanup", "Points the trainer at the folder in which the launch has trained"),
-            Hook("get_save_dir", "Finds the folder that the training would use", Kind.CALL),
         ),
         needs=("ultralytics", "torch-launcher"),
         layer=Layer.RESTART,

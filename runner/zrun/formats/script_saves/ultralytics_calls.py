@@ -33,6 +33,8 @@ class Call:
     last: Path
     """Its `weights/last.pt`."""
     found: dict[str, str] | None
+    former_folders: tuple[Path, ...] = ()
+    """Where the job has run it before."""
     digest: dict[str, str] | None = None
     """That of its newest complete save."""
     is_saved_final: bool = False
@@ -44,6 +46,10 @@ class Call:
     @property
     def folder(self) -> Path:
         return self.last.parents[1]
+
+    @property
+    def all_folders(self) -> tuple[Path, ...]:
+        return (*self.former_folders, self.folder)
 
     @property
     def has_saved(self) -> bool:
@@ -59,7 +65,7 @@ def replay_calls(entries: Iterable[Entry]) -> dict[str, Call]:
             continue
         call = calls.pop(entry["key"], None)
         if event == BEGAN:
-            call = Call(Path(entry["last"]), entry["found"])
+            call = Call(Path(entry["last"]), entry["found"], () if call is None else call.all_folders)
         elif call is None:  # a full disk has cut off the first entry
             continue
         elif event == SAVING:
@@ -82,17 +88,20 @@ def read_calls(run: RunFolder, description: str) -> list[Call]:
     return [call for key, call in replay_calls(entries).items() if key.startswith(description)]
 
 
-def describe_call(trainer_class: type, arguments: Mapping[str, Any], earlier_folders: Sequence[Path] = ()) -> str:
+def describe_call(
+    trainer_class: type, arguments: Mapping[str, Any], earlier_folders: Sequence[Iterable[Path]] = ()
+) -> str:
     """Return a digest of what a trainer was asked to do. Raises OSError.
 
     The dataset's description counts with its content, because a script may rewrite it for each fold.
 
-    `earlier_folders` are those of the script's earlier trainings. A restart repeats these in new folders, so a second
-    stage that starts from the first one's `best.pt` is the same call, although that path has changed.
+    `earlier_folders` has all folders of each of the script's earlier trainings, which a restart repeats in new ones. A
+    second stage that starts from the first one's `best.pt` is the same call, whichever of those folders it names.
     """
     text = json.dumps([trainer_class.__qualname__, dict(arguments)], sort_keys=True, default=str)
-    for number, folder in enumerate(earlier_folders):
-        text = text.replace(json.dumps(f"{folder}/")[:-1], f'"<training {number}>/')
+    for number, folders in enumerate(earlier_folders):
+        for folder in folders:
+            text = text.replace(json.dumps(f"{folder}/")[:-1], f'"<training {number}>/')
     digest = hashlib.sha256(text.encode())
 
     data = Path(str(arguments.get("data")))

@@ -9,13 +9,11 @@ torchrun. Afterwards it loads the results from that folder. These hooks run in t
 - They point the trainer at the folder in which the ranks have trained.
 """
 
-import sys
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
@@ -23,16 +21,14 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.script_saves.ultralytics_calls import describe_call, read_calls
 from zrun.worker.command.earlier_launches import would_resume
 
-_MODULE: Final = "ultralytics.engine.trainer"
-
 
 @dataclass(frozen=True, slots=True)
 class _Request:
     """What a trainer was created with."""
 
     key: str
-    results: bytes | None
-    """The content of an unfinished launch's `results.csv`, which the trainer's constructor goes on to delete."""
+    results: dict[Path, bytes]
+    """The folders of its unfinished launches, each with its `results.csv`, which the trainer goes on to delete."""
 
 
 def hook(hooks: Patches) -> None:
@@ -56,23 +52,20 @@ class _Launches:
     def note_request(self, trainer: Any, /, *_args: Any, **_kwargs: Any) -> None:
         """Call before the library has resolved the arguments, and has given the folder's name a number."""
         key = describe_call(type(trainer), vars(trainer.args))
-        output = Path(sys.modules[_MODULE].get_save_dir(trainer.args))
-        results = None
-        if output.exists() and _has_unfinished_launch(self._folder.context(), key, output):
-            results = b""
-            with suppress(FileNotFoundError):
-                results = (output / "results.csv").read_bytes()
-        self._requests[trainer] = _Request(key, results)
+        may_reuse_folder = trainer.args.exist_ok or getattr(trainer.args, "save_dir", None)
+        outputs = _find_unfinished_outputs(self._folder.context(), key) if may_reuse_folder else []
+        self._requests[trainer] = _Request(key, {output: _read_results(output) for output in outputs})
 
     def generate(self, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         request = self._requests.get(trainer)
         if request is None:
             return original(trainer, *args, **kwargs)
 
-        if request.results and not trainer.csv.exists():
-            trainer.csv.write_bytes(request.results)
+        results = request.results.get(trainer.save_dir)
+        if results and not trainer.csv.exists():
+            trainer.csv.write_bytes(results)
         resume = trainer.resume
-        trainer.resume = resume or request.results is not None  # the library then keeps the folder
+        trainer.resume = resume or results is not None  # the library then keeps the folder
         try:
             command, script = original(trainer, *args, **kwargs)
         finally:
@@ -97,14 +90,18 @@ class _Launches:
         trainer.args.name = call.folder.name
 
 
-def _has_unfinished_launch(context: CommandContext, key: str, output: Path) -> bool:
-    """Whether a run that this command may continue has saved this training in `output`."""
+def _find_unfinished_outputs(context: CommandContext, key: str) -> list[Path]:
+    """Return the folders in which the runs that this command may continue have saved this training."""
     if "fresh" in context.options:
-        return False
+        return []
     runs = map(RunFolder, {record.parent for record in Path(context.runs).glob("*/launch-*.json")})
-    return any(
-        call.folder == output and call.has_saved
-        for run in runs
-        if would_resume(context, run)
-        for call in read_calls(run, key)
-    )
+    return [
+        call.folder for run in runs if would_resume(context, run) for call in read_calls(run, key) if call.has_saved
+    ]
+
+
+def _read_results(output: Path) -> bytes:
+    try:
+        return (output / "results.csv").read_bytes()
+    except FileNotFoundError:
+        return b""
