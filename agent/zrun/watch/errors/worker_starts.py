@@ -44,7 +44,8 @@ def crash_stacks_file(rank: RankContext) -> Path | None:
 
 
 def _start(rank: RankContext, original: Callable[..., Any], process: Any, /) -> Any:
-    if not is_loader_worker(process):
+    # A forked process that has become a rank has its parent's wrapper inside its own.
+    if not is_loader_worker(process) or "_zrun_hooks" in vars(process):
         return original(process)
 
     stacks_file = crash_stacks_file(rank)
