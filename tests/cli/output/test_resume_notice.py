@@ -49,6 +49,12 @@ def test_a_job_that_saves_within_seconds_is_not_told_that_it_has_no_save():
     assert lines(*[status(9, "start", "no-checkpoint")] * 10, *[status(20, "script")] * 2) == ["script"]
 
 
+def test_no_start_over_is_predicted_after_a_resume_that_zrun_could_not_follow():
+    resumed = status(9, "start", "no-checkpoint")
+    resumed["attempts"][0]["resumed_at_unknown_step"] = True
+    assert lines(*[resumed] * 30) == []
+
+
 def test_the_save_with_which_a_script_ends_gets_no_line():
     assert lines(*[status(60, "start", "export")] * 30, steps_per_second=0) == []
 

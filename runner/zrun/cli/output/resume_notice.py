@@ -70,6 +70,11 @@ class ResumeNotice:
             self._latest_kind = None
             return None
 
+        # A script that has resumed in a way that zrun cannot follow, as under Ray, also saves in such a way.
+        has_resumed_unseen = any(attempt.get("resumed_at_unknown_step") for attempt in status["attempts"])
+        if has_resumed_unseen and point["obstacle"] == Obstacle.NO_CHECKPOINT:
+            return None
+
         kind = _kind_of(point)
         if kind != self._latest_kind:
             self._latest_kind = kind
