@@ -169,7 +169,8 @@ def test_a_healthy_job_writes_the_same_files_and_gets_no_advice(new_folder, devi
 def test_on_the_oldest_release_a_training_keeps_its_folder_and_resumes(new_folder, program_packages):
     folder = new_folder("job")
     folder.job.env["PYTHONPATH"] = f"{program_packages('ultralytics_oldest')}{os.pathsep}{folder.job.env['PYTHONPATH']}"
-    assert folder.run(ZRUN, *command(**ONE, epochs=2, model="../tiny.yaml"), faults=[("kill", "train 2")]) == 0
+    words = command(**ONE, epochs=2, model="yolo26n.yaml", imgsz=64)  # that release needs more levels than tiny.pt has
+    assert folder.run(ZRUN, *words, faults=[("kill", "train 2")]) == 0
     assert "Ultralytics 8.4.0 " in folder.console
     assert folder.epochs == "train 1, train 2, train 2"
     assert [path.name for path in folder.results.iterdir()] == ["train"]
