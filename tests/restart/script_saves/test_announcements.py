@@ -20,6 +20,7 @@ from tests.worker.hooked import install
 from zrun.core.ipc.events import RankEventKind
 from zrun.restart.script_saves import hooks, restart_args
 from zrun.restart.script_saves.announcements import announcer
+from zrun.restart.script_saves.handover import Option
 from zrun.restart.script_saves.options import resume_names
 from zrun.watch.rank import script_handlers
 from zrun.watch.script_hooks import script_hooks_of
@@ -263,6 +264,7 @@ def test_a_distributed_checkpoint_is_named_by_its_folder(start):
 def test_a_save_reports_the_value_that_a_restart_gets_for_the_placeholder(start, folder, value):
     Path("out").mkdir()
     attempt = start(1)
+    hooks.installed_tracker().handover.suggested_restart_args = "--load {checkpoint}"
     for step in (2, 4):
         attempt.train(2)
         place = Path(folder.format(step=step))
@@ -272,3 +274,17 @@ def test_a_save_reports_the_value_that_a_restart_gets_for_the_placeholder(start,
     reported = attempt.train(2).of(RankEventKind.SCRIPT_SAVED, "checkpoint")[-1]
     start(2)
     assert reported == hooks.installed_tracker().handover.newest.path == str(Path.cwd() / value)
+
+
+@pytest.mark.parametrize(("option", "values"), [(None, ["2.pt", "4.pt", "6.pt"]), ("--resume", [""] * 3)])
+def test_the_value_is_a_file_of_a_shared_folder_and_is_looked_up_only_for_advice(start, option, values):
+    attempt = start(1)
+    handover = hooks.installed_tracker().handover
+    handover.suggested_restart_args = "--load {checkpoint}"
+    handover.option = option and Option(option, is_set=False)
+    for step in (2, 4, 6):
+        attempt.train(2)
+        Path("checkpoints").mkdir(exist_ok=True)
+        state = {"model": attempt.model.state_dict(), "optimizer": attempt.optimizers[0].state_dict()}
+        torch.save(state, f"checkpoints/{step}.pt")
+    assert [Path(value).name for value in attempt.train(2).of(RankEventKind.SCRIPT_SAVED, "checkpoint")] == values

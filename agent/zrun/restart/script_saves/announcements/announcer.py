@@ -15,7 +15,7 @@ import atexit
 import os
 import time
 from contextlib import closing, suppress
-from functools import cached_property
+from functools import cached_property, partial
 
 from zrun.core.guard import Guard
 from zrun.core.host.storage_thread import StorageThread
@@ -118,6 +118,8 @@ class Announcer:
 
         interval_s = time.monotonic() - self._saved_at
         self._saved_at += interval_s
+        # The save before shows whether this one has a folder to itself.
+        find_value = partial(self._find_placeholder_value, save, [*filter(None, [earlier]), *recent_saves])
         self._last_announced = save
         self._origin.compare_with(save)  # did the set-up read a file that is named like one of this save?
         # Publish how many saves have been announced, and at what interval.
@@ -126,9 +128,8 @@ class Announcer:
         path = os.path.commonpath(save.state_files)
         if len(save.state_files) == 1 and self._has_other_shards(save):
             path = str(save.state_files[0].parent)
-        value = self._find_placeholder_value(save, recent_saves)
         self._judge.announce_save(
-            save.id.step, path, interval_s, placeholder_value=value, is_export=latest.is_export(save)
+            save.id.step, path, interval_s, find_value=find_value, is_export=latest.is_export(save)
         )
 
     def _find_placeholder_value(self, save: saves.Save, recent_saves: list[saves.Save]) -> str:
@@ -207,7 +208,7 @@ class Announcer:
         newest = latest.newest_complete(recorded_saves)
         if newest is not None and newest.attempt == self._rank.attempt:
             self._judge.announce_save(
-                newest.step, newest.path, placeholder_value=newest.path, is_export=newest.is_export
+                newest.step, newest.path, find_value=lambda: newest.path, is_export=newest.is_export
             )
         elif self._last_announced is not None and recorded_saves:
             # This attempt has announced a save, but has no complete one now. Its last may have overwritten that.

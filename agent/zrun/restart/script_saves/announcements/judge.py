@@ -49,11 +49,12 @@ class SaveJudge:
         self._has_optimizer_state = not optimizers or any(map(_may_have_state, optimizers))
 
     def announce_save(
-        self, step: int, path: str, next_s: float = 0.0, *, placeholder_value: str, is_export: bool
+        self, step: int, path: str, next_s: float = 0.0, *, find_value: Callable[[], str], is_export: bool
     ) -> None:
         """Announce the save of `step`. `next_s` is the expected time until the next save.
 
-        `placeholder_value` is what a restart would put in for {checkpoint}, or "" if that is unknown.
+        `find_value` returns what a restart would put in for {checkpoint}, or "" if that is unknown. It may list a
+        folder, so it is called only if the advice will show it.
         """
         framework_judge = self._rank.part(FrameworkTerms).judge
         if framework_judge is None:
@@ -62,7 +63,7 @@ class SaveJudge:
                 step,
                 path,
                 next_s,
-                self._terms_of_script(Path(path), placeholder_value, is_export=is_export),
+                self._terms_of_script(Path(path), find_value, is_export=is_export),
             )
         elif (chosen := framework_judge(step)) is not None:
             # `path` may also cover what the script has saved after the same step, such as the final model.
@@ -73,18 +74,20 @@ class SaveJudge:
 
     def announce_found(self, checkpoint: latest.Checkpoint) -> None:
         """Announce a save that is to count only if the attempt ends before the script goes on."""
-        terms = self._terms_of_script(Path(checkpoint.path), checkpoint.path, is_export=checkpoint.is_export)
+        terms = self._terms_of_script(Path(checkpoint.path), lambda: checkpoint.path, is_export=checkpoint.is_export)
         announce(self._rank, checkpoint.step, checkpoint.path, terms=terms, kind=RankEventKind.SAVE_FOUND)
 
-    def _terms_of_script(self, path: Path, placeholder_value: str, *, is_export: bool) -> SaveTerms:
+    def _terms_of_script(self, path: Path, find_value: Callable[[], str], *, is_export: bool) -> SaveTerms:
         """Return how a restart would use this save of a script without a framework."""
         way_to_resume = self._way_to_resume(path, is_export=is_export)
+        arguments = "" if way_to_resume else self._tracker.handover.suggested_restart_args
+        setting = "" if way_to_resume else self._guess_setting()
         return SaveTerms(
             resumable=way_to_resume is not None,
             how=way_to_resume or "",
-            arguments="" if way_to_resume else self._tracker.handover.suggested_restart_args,
-            setting="" if way_to_resume else self._guess_setting(),
-            checkpoint=placeholder_value,
+            arguments=arguments,
+            setting=setting,
+            checkpoint=find_value() if arguments or setting else "",
             lacks=self._describe_lack(is_export=is_export),
             is_export=is_export,
             # With a captured loop, it is unknown whether a restart will choose this save or zrun's own state.
