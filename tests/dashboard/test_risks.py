@@ -22,7 +22,7 @@ def test_risks_appear_live_once_each_and_as_text(tmp_path, open_page):
         expect(card).to_have_count(0)
         for node in show.nodes:
             node.acts[show.job].risks = risks
-        consequences = ["a resume would lose part of the state", "the job continues with other code or settings"]
+        consequences = ["a resume would lose part of the state", "a resume may train with other code or settings"]
         texts = [f"{risk.code}{start}: {risk.what}{risk.hint}" for risk, start in zip(risks, consequences, strict=True)]
         expect(card.get_by_role("listitem")).to_have_text(texts)
         expect(card.locator("img, b")).to_have_count(0)

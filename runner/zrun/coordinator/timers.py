@@ -3,6 +3,7 @@
 One round of them is a *sweep*. It runs four times a second on the cluster's thread.
 """
 
+import math
 import time
 from collections.abc import Callable
 from typing import Final
@@ -151,6 +152,7 @@ class Sweep:
 
     def _check_duration(self, job: JobRecord) -> None:
         limit = job.spec.max_duration_s
+        job.views.time_limit_unix = math.inf if limit is None else job.max_duration_start + limit
         if limit is not None and not job.event_summary.duration_over and self._wall() - job.max_duration_start >= limit:
             self.cluster.emit(job.id, DurationOver())
 

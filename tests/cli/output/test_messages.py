@@ -5,12 +5,14 @@ import sys
 
 import pytest
 from msgspec import structs
-from tests.decisions.playbook import After, fails, heard, raised, running, spec_of, suspects, verified
+from tests.decisions.playbook import After, ended, fails, heard, raised, running, spec_of, suspects, verified
 from tests.support.cli.views import render
 from tests.support.decisions.stalls import StallingJob
 
 from zrun.cli.output.display import Display
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.decisions.views.restart_forecast import will_restart
+from zrun.decisions.views.stall import stall_view
 from zrun.spec.job import Budgets, Restart, Rule, Watchdog
 
 CAUSE = "rank 1's loader worker is deadlocked at data.py:9"
@@ -83,6 +85,37 @@ def test_a_restart_is_announced_if_and_only_if_it_follows(settings, restarts):
     end_attempt(job)
     assert job.job.attempt == (2 if restarts else 1)
     assert ("zrun restarts the job at" in said, "zrun ends the attempt at" in said) == (restarts, not restarts)
+
+
+def test_no_restart_is_announced_for_a_cycle_that_fails_the_job_once_it_is_proved():
+    job = StallingJob("plain", saves=False).train(600.0)
+    said = " ".join(job.stall("cycle").lines)
+    end_attempt(job)
+    assert job.job.state == "FAILED"
+    assert ("zrun restarts" in said, "zrun ends the attempt at" in said) == (False, True)
+
+
+@pytest.mark.parametrize(("time_left_s", "restarts"), [(3600.0, True), (30.0, False)])
+def test_no_restart_is_announced_for_a_time_after_the_jobs_limit(time_left_s, restarts):
+    job = deadlocking()
+    job.stall("locked", lasts_s=20.0, goes_on=False)
+    assert stall_view(job.job, job.detector.pause, {}, job.play.now, 0.0, time_left_s)["restarts"] is restarts
+
+
+def test_a_stuck_device_is_not_given_the_line_to_which_its_host_has_run_ahead(capsys):
+    job = StallingJob("trainer").train(600.0)
+    job.stall("kernel")
+    host = Failure(1, "a", FailureKind.ENDED_BY_US, 1.0, where="train.py:44", step=job.step, phase="step")
+    job.play.given(ended("a", 1, host), After(4.0), heard("a", "idle", 1, collected=1, step=job.step - 1))
+    assert re.search(
+        r"the device of rank 1 is stuck; ended after [\dms ]+$", render(job.play, capsys)["console"], re.MULTILINE
+    )
+
+
+def test_an_error_that_names_its_step_keeps_the_row_with_the_batch(capsys):
+    error = raised(1, message="loss is nan at step 61", batch="e0-s000061-7")
+    play = fails(running().given(verified(1, 60)), 1, error, step=60)
+    assert "step 61, batch e0-s000061-7" in render(play, capsys)["console"]
 
 
 def test_no_restart_is_announced_for_a_hang_that_has_returned():

@@ -55,6 +55,12 @@ def test_no_start_over_is_predicted_after_a_resume_that_zrun_could_not_follow():
     assert lines(*[resumed] * 30) == []
 
 
+def test_a_short_script_that_lingers_after_its_last_step_gets_no_line():
+    notice = ResumeNotice()
+    steps = [9, 20, *[30] * 30]
+    assert not any(notice.update(status(step, "start", "no-checkpoint"), second) for second, step in enumerate(steps))
+
+
 def test_the_save_with_which_a_script_ends_gets_no_line():
     assert lines(*[status(60, "start", "export")] * 30, steps_per_second=0) == []
 

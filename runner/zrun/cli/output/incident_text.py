@@ -114,7 +114,7 @@ def list_details(incident: IncidentSummary, job: str) -> dict[str, str | None]:
         return {"where": "\n".join(incident["details"])}
     is_exhausted = incident["class"] in {FaultClass.OOM, FaultClass.DISK}
     # A description that is made from the stored headline may have the step already.
-    has_step = not incident["description"] or f"step {incident['step']}" in incident["description"]
+    has_step = not incident["description"] or incident["position"] in incident["description"]
     label = "after" if incident["position"].startswith("after ") else "at"
     return {
         label: None if has_step else incident["position"].removeprefix("after "),

@@ -42,7 +42,7 @@ class ResumeNotice:
         self._shown_kind: tuple[object, ...] | None = None
         self._latest_kind: tuple[object, ...] | None = None
         self._latest_kind_since = 0.0
-        self._latest_kind_step = 0
+        self._previous_step = 0
         self._shown_reread_s = 0
         self._given_advice: set[str] = set()
         """The patterns of the advice that the console has shown."""
@@ -79,9 +79,10 @@ class ResumeNotice:
         if kind != self._latest_kind:
             self._latest_kind = kind
             self._latest_kind_since = now
-            self._latest_kind_step = status["step"]
+            self._previous_step = status["step"]
         # No step follows the save with which a script ends. Without counted steps, there is none to wait for.
-        has_gone_on = not status["step"] or status["step"] > self._latest_kind_step
+        has_gone_on = not status["step"] or status["step"] > self._previous_step
+        self._previous_step = status["step"]
         if not _has_trained(status) or not has_gone_on or now - self._latest_kind_since < _settling_time_s(point):
             return None
 

@@ -6,6 +6,7 @@ This module gathers their inputs, and adds what the job's state lacks, such as t
 A node's report has one *row* for each rank, which is its heartbeat packed into bytes.
 """
 
+import math
 import time
 from typing import Any, TypeVar, cast
 
@@ -55,6 +56,8 @@ class JobViews:
 
         That clock pauses while no coordinator runs, so it gives no dates. JobRecord fills these in from the journal.
         """
+        self.time_limit_unix = math.inf
+        """When `max_duration` will stop the job. The coordinator's timers fill it in."""
         self.standstill_watch = StandstillWatch()
         """Notices that the job has stopped advancing, so that the views show no outdated speed."""
         self._job = job
@@ -182,7 +185,9 @@ class JobViews:
         detector = self._watch.hang_detector
         if detector is None:
             return None
-        return stall_view(self._job, detector.pause, self._watch.stall_lines, self._clock.now(), time.time())
+        now_unix = time.time()
+        time_left_s = self.time_limit_unix - now_unix
+        return stall_view(self._job, detector.pause, self._watch.stall_lines, self._clock.now(), now_unix, time_left_s)
 
     def _limits(self) -> list[Limit]:
         return self._watch.limits(self._job.spec.watchdog if self._job.spec else Watchdog())

@@ -19,7 +19,7 @@ CONSEQUENCES: Final = {
     "checkpoint-destroyed": "the saved progress is lost",
     "checkpoint-not-resumed": "the saved progress was not used",
     "checkpoint-not-newest": "the newest saved progress was not used",
-    "checkpoint-not-preserved": "an earlier checkpoint is lost",
+    "checkpoint-not-preserved": "an earlier checkpoint may be lost",
     "files-not-put-back": "a restart has left files changed",
     # A resume has changed the training.
     "model-state-not-restored": "a resume loses part of the model's state",
@@ -30,7 +30,7 @@ CONSEQUENCES: Final = {
     "backward-loss-differs": _OTHER_LOSS,
     "run-state-replaced": "the script's set-up may have used another step's values",
     "counter-not-restored": "the resume has reset a variable of the script",
-    "code-changed": "the job continues with other code or settings",
+    "code-changed": "a resume may train with other code or settings",
     "generators-differ": "the resume has changed the random numbers",
     # A resume would change it.
     "model-changed": "a resume may fail",

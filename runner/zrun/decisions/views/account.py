@@ -18,7 +18,6 @@ BUSY_PAUSE_S: Final = 30.0
 """Shorter pauses are common on a busy machine, so they are recorded but not announced."""
 SUSPECTED_HANG: Final = "suspected hang"
 _LONGEST_CAUSE: Final = 200
-_SOURCE_LINE: Final = re.compile(r" at \S+:\d+")
 COST_PARTS: Final = {
     "detection_s": "detection",
     "teardown_s": "teardown",
@@ -90,8 +89,8 @@ def state_cause(incident: IncidentFields) -> str:
         description = truncate(description, _LONGEST_CAUSE)
 
     line = incident["where"]
-    # A hang's description names the line that matters, which may be that of a loader worker.
-    if not line or line in description or (incident["class"] == "hang" and _SOURCE_LINE.search(description)):
+    # A hang's description names the line that matters: that of a loader worker, or none for a stuck device.
+    if not line or line in description or incident["class"] == "hang":
         return description
     return f"{description} ({line})"
 

@@ -30,7 +30,9 @@ def will_restart(job: Job, event: Suspected, now: float) -> bool:
 def _depends_on_final_evidence(job: Job, event: Suspected) -> bool:
     """Whether the decision needs what the ranks report only as they are ended: their lines, batches and output."""
     rules = job.spec.restart.rules if job.spec is not None else ()
-    if event.kind in KINDS_WITH_PATHS or any(rule.do == "fail" and rule.fault is None for rule in rules):
+    if event.kind in KINDS_WITH_PATHS or event.kind == "deadlock":  # once proved, that shows different paths too
+        return True
+    if any(rule.do == "fail" and rule.fault is None for rule in rules):
         return True
     return any(_may_be_same_hang(incident, event) for incident in job.incidents if not incident.suspicion)
 

@@ -24,12 +24,13 @@ _START_STALLED: Final = "start-stalled"
 
 
 def stall_view(
-    job: Job, pause: Suspected | None, lines: Mapping[int, str], now: float, now_unix: float
+    job: Job, pause: Suspected | None, lines: Mapping[int, str], now: float, now_unix: float, time_left_s: float = NEVER
 ) -> StallStatus | None:
     """Return the job's current stall, or None.
 
     `pause` is the hang detector's latest look at a stall, which need not have an incident. `lines` has the source lines
-    that the agents have found for stalled ranks. `now` is on the job machine's clock.
+    that the agents have found for stalled ranks. `now` is on the job machine's clock. `time_left_s` is what
+    remains of `max_duration`.
     """
     incident = current_incident(job)
     event = incident.suspected if incident is not None else pause
@@ -55,7 +56,7 @@ def stall_view(
         "usual_s": round(stall.usual_s, 1),
         "ends_in_s": None if ends_in_s is None else round(ends_in_s, 1),
         "ends_at": None if ends_in_s is None else format_timestamp(now_unix + ends_in_s, timespec="seconds"),
-        "restarts": ends_in_s is not None and will_restart(job, event, now),
+        "restarts": ends_in_s is not None and ends_in_s < time_left_s and will_restart(job, event, now),
         "why_not_ended": (reason or why_never(stall)) if ends_in_s is None else None,
         "hint": LINK_CHECKS if stall.in_first_collective else None,
     }
