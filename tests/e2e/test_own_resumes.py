@@ -1,5 +1,7 @@
 """A script that resumes with an option is handed its own checkpoint, and the weights that it loads are checked."""
 
+import json
+
 import pytest
 import torch
 from tests.e2e.conftest import SCRIPTS
@@ -126,7 +128,10 @@ def test_the_save_of_a_child_process_has_a_step_and_is_handed_back(make_job, wri
     job = make_job(f"{SCRIPTS / 'unedited/child_saves.py'} {writer}", nproc=1)
     assert job.run() == 0, job.story()
     assert [attempt["first_step"] for attempt in job.verdict["attempts"]] == [1, 21, 41], job.story()
-    assert "resume from the script's checkpoint of step" in job.output()
+    # The steps are so fast that the job may end before the console's notice is due.
+    events = map(json.loads, (job.run_dir / "events.jsonl").read_text().splitlines())
+    saves = {(event["save"]["step"], event["save"]["resumable"]) for event in events if event["event"] == "ScriptSaved"}
+    assert (50, True) in saves <= {(step, True) for step in (10, 20, 30, 40, 50)}
     assert job.verdict["resume_risks"] == []
     assert "cache-" not in job.output()
 
