@@ -130,7 +130,9 @@ def test_the_save_of_a_child_process_has_a_step_and_is_handed_back(make_job, wri
     assert [attempt["first_step"] for attempt in job.verdict["attempts"]] == [1, 21, 41], job.story()
     # The steps are so fast that the job may end before the console's notice is due.
     events = map(json.loads, (job.run_dir / "events.jsonl").read_text().splitlines())
-    saves = {(event["save"]["step"], event["save"]["resumable"]) for event in events if event["event"] == "ScriptSaved"}
+    saves = {
+        (event["save"]["step"], event["save"]["resumable"]) for event in events if event.get("event") == "ScriptSaved"
+    }
     assert (50, True) in saves <= {(step, True) for step in (10, 20, 30, 40, 50)}
     assert job.verdict["resume_risks"] == []
     assert "cache-" not in job.output()

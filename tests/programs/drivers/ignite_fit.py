@@ -1,5 +1,7 @@
 """Ignite's engines and its `Checkpoint` handler. As in Ignite's examples, `fire` parses the options."""
 
+import gc
+
 import fire
 import ignite.distributed as idist
 import torch
@@ -38,6 +40,8 @@ def train_on_rank(_local_rank, resume_from):
 def main(resume_from=None):
     with idist.Parallel(backend="gloo") as parallel:
         parallel.run(train_on_rank, resume_from)
+    # The engine's reference cycles keep the process group alive, whose threads may abort a Python that is exiting.
+    gc.collect()
 
 
 fire.Fire(main)
