@@ -48,10 +48,10 @@ def begin(start, install, parser, monkeypatch):
     return begin
 
 
-def save(attempt, step, output="out", *, is_whole=True):
+def save(attempt, step, output="out", *, is_whole=True, weights="model.safetensors"):
     folder = Path(output, "checkpoints", f"{step:06}")
     write(folder / "pretrained_model/train_config.json", "{}")
-    save_file(attempt.model.state_dict(), folder / "pretrained_model/model.safetensors")
+    save_file(attempt.model.state_dict(), folder / "pretrained_model" / weights)
     write(folder / "training_state/training_step.json", "{}")
     save_file(
         {"state/0/step": attempt.model[0].bias.new_ones(1)}, folder / "training_state/optimizer_state.safetensors"
@@ -124,6 +124,18 @@ def test_an_adapter_is_left_out_where_lerobot_would_reset_it(begin, monkeypatch,
     assert (hooks.current().handover.describe_restart() is not None) == resumes
     assert ("resets a PEFT adapter" in str(first.of(RankEventKind.WARNING, "message"))) != resumes
     assert begin(2, typed).words == typed + (resuming(4) if resumes else [])
+
+
+@pytest.mark.parametrize(("version", "resumes"), [("0.4.4", False), ("0.7.1", True)])
+def test_an_adapter_from_a_settings_file_is_recognized_in_the_checkpoint(begin, monkeypatch, version, resumes):
+    monkeypatch.setitem(sys.modules, "lerobot", SimpleNamespace(__version__=version))
+    typed = ["--config_path=lora.json"]
+    first = begin(1, typed)
+    for step in (2, 4):
+        save(first.train(2), step, weights="adapter_model.safetensors")
+    second = begin(2, typed)
+    assert second.words == (resuming(4) if resumes else typed)
+    assert ("resets a PEFT adapter" in str(second.of(RankEventKind.WARNING, "message"))) != resumes
 
 
 def test_the_users_restart_args_win(begin):

@@ -32,6 +32,7 @@ _STARTING_POINTS: Final = ("--policy.path", "--reward_model.path", _CONFIG_PATH)
 """LeRobot prefers each of these to a checkpoint that follows it on the command line."""
 _MODEL_FOLDER: Final = "pretrained_model"
 _CONFIG_FILE: Final = "train_config.json"
+_ADAPTER_FILE: Final = "adapter_model.safetensors"
 _LINK: Final = "last"
 """LeRobot points this link at a checkpoint once it has written all the files."""
 _NO_PEFT_RESUME: Final = (
@@ -61,7 +62,8 @@ def _edit_command_line(rank: RankContext, _suffix: str, words: list[str]) -> Non
         return
 
     handover.is_option_known = True
-    if _resets_adapter(words):
+    # The option lets a healthy job hear of this. `_choose_checkpoint` finds an adapter however it was asked for.
+    if _resets_adapters() and any(word.startswith("--peft.") for word in words):
         if rank.rank == 0:
             rank.warn(_NO_PEFT_RESUME)
         return
@@ -78,10 +80,8 @@ def _edit_command_line(rank: RankContext, _suffix: str, words: list[str]) -> Non
     _replace_starting_points(rank, words, _without(words, [_RESUME]), added)
 
 
-def _resets_adapter(words: Sequence[str]) -> bool:
-    """With PEFT in a settings file, or in other releases, it is the check of the resumed weights that finds a reset."""
-    version = getattr(sys.modules.get("lerobot"), "__version__", "")
-    return release_of(version) == (0, 4) and any(word.startswith("--peft.") for word in words)
+def _resets_adapters() -> bool:
+    return release_of(getattr(sys.modules.get("lerobot"), "__version__", "")) == (0, 4)
 
 
 def _choose_checkpoint(rank: RankContext, handover: Handover) -> Checkpoint | None:
@@ -95,6 +95,10 @@ def _choose_checkpoint(rank: RankContext, handover: Handover) -> Checkpoint | No
     if not _config_of(checkpoint).is_file():
         if rank.rank == 0:
             rank.warn(f"zrun cannot pass LeRobot its checkpoint, because {_config_of(checkpoint)} is missing")
+        return None
+    if _resets_adapters() and _config_of(checkpoint).with_name(_ADAPTER_FILE).is_file():
+        if rank.rank == 0:
+            rank.warn(_NO_PEFT_RESUME)
         return None
     return checkpoint
 
