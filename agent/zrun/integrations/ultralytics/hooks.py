@@ -152,8 +152,8 @@ class _Trainings:
         if self._rank.rank == 0 and best.is_file() and file_types.is_complete(best):
             self._rank.warn(
                 f"Ultralytics starts over, because the fault has cut off {call.last}. To continue from its best epoch "
-                f"instead, stop this job and run `{_resume_command(best)}`, or name that file's copy if zrun has "
-                "preserved one"
+                f"instead, run `zrun stop {env.get(env.JOB)}` and then `{_resume_command(best)}`, or name that file's "
+                "copy if zrun has preserved one"
             )
 
     def _report_start_over(self, call: Call, advice: str) -> None:
@@ -239,8 +239,8 @@ def _examine(call: Call) -> File:
 def _load_into(model: Any, path: Path) -> Any:
     """Load the saved weights into the caller's model, and return the checkpoint.
 
-    The library would build the model anew from its YAML file, and so lose what a script has changed in it. Returns None
-    if the shapes differ, because the trainer itself has gone on to change the model, as for a distillation.
+    The library would rebuild the model from its YAML file, which discards the script's changes. Returns None if the
+    shapes differ because the trainer modifies the model later, as for distillation.
     """
     saved_model, checkpoint = sys.modules[_MODULE].load_checkpoint(str(path))
     weights = saved_model.state_dict()
