@@ -18,7 +18,7 @@ from pathlib import Path
 
 from benchmarks.recovery import report
 from benchmarks.recovery.launchers import LAUNCHERS, install
-from benchmarks.recovery.results import FAULTS, JOBS, PUBLISHED, Results, Settings, launchers_of
+from benchmarks.recovery.results import FAULTS, JOBS, PUBLISHED, Results, Settings, Turn, launchers_of, turns
 
 SET_UP = """
 PATH="$PATH:/usr/sbin" ip link set lo up
@@ -38,12 +38,13 @@ def isolated(command: list[str]) -> list[str]:
     return ["unshare", *user, *namespaces, "sh", "-ec", SET_UP, "sh", *command]
 
 
-def measure(path: Path, job: str, launcher: str, wanted: list[str]) -> bool:
-    """Start jobs until the cells of the `wanted` faults are full. Return False if a job fails without a fault."""
-    while faults := [fault for fault in Results.load(path).missing(job, launcher) if fault in wanted]:
+def measure(path: Path, turn: Turn, wanted: list[str]) -> bool:
+    """Start jobs until each `wanted` fault has this turn's outcome. Return False if a job fails without a fault."""
+    job, launcher, trial = turn
+    while faults := [fault for fault in Results.load(path).missing(turn) if fault in wanted]:
         install(LAUNCHERS[launcher])  # while there is a network
         folder = tempfile.mkdtemp(prefix="zrun-recovery-")
-        print(f"{job} under {launcher}, with its logs in {folder}", flush=True)
+        print(f"round {trial + 1}: {job} under {launcher}, with its logs in {folder}", flush=True)
         command = [sys.executable, "-m", "benchmarks.recovery.job", str(path), folder, job, launcher, *faults]
         if subprocess.run(isolated(command), stdin=subprocess.DEVNULL, check=False).returncode:
             return False
@@ -58,8 +59,8 @@ def main() -> None:
     parser.add_argument("--launchers", nargs="+", choices=LAUNCHERS, default=list(LAUNCHERS))
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--again", action="store_true", help="discard the stored outcomes of the selected cells")
-    parser.add_argument("--trials", type=int, default=Settings.trials, help="faults per cell")
-    parser.add_argument("--warm-up", type=float, default=Settings.warm_up_s, help="seconds before a job's first fault")
+    parser.add_argument("--trials", type=int, default=Settings.trials, help="rounds, each with every fault once")
+    parser.add_argument("--warm-up", type=float, default=Settings.warm_up_s, help="seconds before zrun's first fault")
     parser.add_argument("--limit", type=float, default=Settings.limit_s, help="seconds until a hang is ended")
     options = parser.parse_args()
 
@@ -77,7 +78,12 @@ def main() -> None:
             for fault in options.faults:
                 results.cells.pop(f"{job}/{name}/{fault}", None)
     results.save(path)
-    failed = [f"{job} under {name}" for job, name in selected if not measure(path, job, name, options.faults)]
+
+    failed = []
+    for turn in turns(settings.trials):
+        subject = f"{turn.job} under {turn.launcher}"
+        if (turn.job, turn.launcher) in selected and subject not in failed and not measure(path, turn, options.faults):
+            failed.append(subject)
 
     results = Results.load(path)
     print(f"\n{report.ratio_table(results)}\n\n{report.tables(results)}")

@@ -107,10 +107,9 @@ class FaultyJob(MarkedJob):
 
     def _wait_for_turn(self, fault: str, trial: int) -> int:
         """Wait until the job is ready for a fault, and return the fault's step, which no attempt has reached yet."""
-        if fault != "early":
+        if fault != "early" and self.launcher == "zrun":  # the peers prepare nothing for the next fault
             time.sleep(max(0.0, self.marks("step")[0]["t"] + self.settings.warm_up_s - time.time()))
-            if self.launcher == "zrun":  # the peers prepare nothing for the next fault
-                self._wait_for_standbys()
+            self._wait_for_standbys()
 
         earliest = max(mark["step"] for mark in self.marks("begin")) + NOTICE_STEPS
         if fault == "early":

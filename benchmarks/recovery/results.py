@@ -5,7 +5,7 @@ import math
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import median
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from benchmarks.recovery.launchers import LAUNCHERS
 
@@ -20,12 +20,30 @@ FAULTS: Final = {
     "collectives": "Different collectives",
 }
 JOBS: Final = {"trainer": ("early", "kill"), "loop": ("kill", "exception", "frozen", "sleep", "collectives")}
-"""Each job's faults, in their order. The early kills come while the job is too young for the others."""
+"""Each job's faults, in their order. The early kill comes while the job is too young for the others."""
 SAVE_EVERY: Final = {"trainer": 50, "loop": 20}
 
 
 def launchers_of(job: str) -> list[str]:
     return [name for name, launcher in LAUNCHERS.items() if job == "loop" or launcher.runs_trainer]
+
+
+class Turn(NamedTuple):
+    """One launcher's part of a round: a new job, which has each of its faults once."""
+
+    job: str
+    launcher: str
+    trial: int
+
+
+def turns(trials: int) -> list[Turn]:
+    """Let the launchers alternate, so that a change in the machine's speed affects them all."""
+    return [
+        Turn(job, name, trial)
+        for job in JOBS
+        for trial in range(trials)
+        for name in (reversed(launchers_of(job)) if trial % 2 else launchers_of(job))
+    ]
 
 
 @dataclass(frozen=True)
@@ -68,13 +86,13 @@ class Results:
     def cell(self, job: str, launcher: str, fault: str) -> list[Outcome]:
         return self.cells.setdefault(f"{job}/{launcher}/{fault}", [])
 
-    def missing(self, job: str, launcher: str) -> list[str]:
-        """Return the faults that are still to be measured, each once for every trial that it lacks."""
-        return [fault for fault in JOBS[job] for _ in range(len(self.cell(job, launcher, fault)), self.settings.trials)]
+    def missing(self, turn: Turn) -> list[str]:
+        """Return the faults that are still to be measured in this `turn`."""
+        return [fault for fault in JOBS[turn.job] if len(self.cell(turn.job, turn.launcher, fault)) <= turn.trial]
 
     @property
     def is_complete(self) -> bool:
-        return not any(self.missing(job, name) for job in JOBS for name in launchers_of(job))
+        return not any(map(self.missing, turns(self.settings.trials)))
 
     def next_step_s(self, job: str, launcher: str, fault: str) -> float | None:
         """Return a cell's median time, in which a failed recovery is the slowest. It is None if half have failed."""

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.recovery import chart, report
 from benchmarks.recovery.job import fault_step, judge
 from benchmarks.recovery.launchers import named_ranks, script_of
-from benchmarks.recovery.results import JOBS, PUBLISHED, Outcome, Results, Settings, launchers_of
+from benchmarks.recovery.results import JOBS, PUBLISHED, Outcome, Results, Settings, Turn, launchers_of, turns
 
 RECOVERED = Outcome(0.5, [1], 4.0, 9.0, 3, had_standbys=False)
 FAILED = Outcome(None, [], None, None, None, had_standbys=False)
@@ -58,7 +58,13 @@ def test_stored_results_lack_only_what_was_not_measured(tmp_path):
     results = Results(Settings(trials=2))
     results.cell("trainer", "zrun", "early").append(FAILED)
     results.save(tmp_path / "results.json")
-    assert Results.load(tmp_path / "results.json").missing("trainer", "zrun") == ["early", "kill", "kill"]
+    stored = Results.load(tmp_path / "results.json")
+    assert [stored.missing(Turn("trainer", "zrun", trial)) for trial in (0, 1)] == [["kill"], ["early", "kill"]]
+
+
+def test_the_launchers_alternate():
+    order = [turn.launcher for turn in turns(2) if turn.job == "trainer"]
+    assert order == ["zrun", "torchrun", "nvrx", "dlrover", "dlrover", "nvrx", "torchrun", "zrun"]
 
 
 def test_a_failed_recovery_is_shown():
