@@ -30,6 +30,7 @@ RUNS = {
     "fsdp": Run("train.py", "fsdp", 2),
     "session-stream": Run("train.py", "stream", 1),
     "session-copies": Run("train.py", "copies", 1),
+    "session-epochs": Run("train.py", "epochs", 1),
     "trainer": Run("train.py", "trainer", 1),
     "unedited-trainer": Run("unedited.py", "trainer", 1),
     "unedited-lightning": Run("unedited.py", "lightning", 1),

@@ -1,4 +1,7 @@
-"""A job with dropout, shuffling and a schedule: `train.py ddp|fsdp|stream|copies|trainer`. It writes weights.json."""
+"""A job with dropout, shuffling and a schedule: `train.py ddp|fsdp|stream|copies|epochs|trainer`.
+
+It writes weights.json.
+"""
 
 import json
 import os
@@ -14,7 +17,7 @@ from torch import nn
 from zrun.worker import Loader, Session
 
 STEPS = 20
-PREEMPTED_AT = 9 if "stream" in sys.argv else 4
+PREEMPTED_AT = {"stream": 9, "epochs": 12}.get(sys.argv[-1], 4)
 
 
 class Model(nn.Module):
@@ -88,6 +91,19 @@ def train_with_session(model, data, strategy):
         assert run.state["steps"] == STEPS
 
 
+def train_in_epochs(model, data):
+    """Each epoch begins with two draws, which a resume inside that epoch must repeat."""
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+    generator = torch.Generator().manual_seed(3)
+    run = Session(model=model, optimizer=optimizer, data=Loader(data[:80], global_batch=8), generator=generator)
+    for _ in run.epochs(STEPS // 10):
+        shift = torch.rand(2) + torch.rand(2, generator=generator)
+        for batch in run.batches():
+            model(batch["inputs"], batch["labels"] + shift)["loss"].backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+
 def train_with_trainer(model, data):
     from transformers import Trainer, TrainingArguments
 
@@ -103,6 +119,8 @@ def main(strategy):
     data = [{"inputs": torch.rand(4), "labels": torch.rand(2)} for _ in range(88)]
     if strategy == "trainer":
         train_with_trainer(model, data)
+    elif strategy == "epochs":
+        train_in_epochs(model, data)
     else:
         train_with_session(model, data, strategy)
     weights = torch.cat([(p.full_tensor() if strategy == "fsdp" else p).flatten() for p in model.parameters()])

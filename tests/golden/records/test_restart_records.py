@@ -1,0 +1,140 @@
+"""The records on which a restart relies, spelled out as release 0.10.0 writes them."""
+
+import json
+import os
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+import torch
+
+from zrun.core import split_runs
+from zrun.formats.batches.records import RankRecord
+from zrun.formats.script_saves import restart_undo, ultralytics_calls
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.formats.script_saves.save_replay import replay_early_saves
+from zrun.restart.script_saves import digest
+from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.other_weights import OtherWeights
+from zrun.restart.script_saves.resumption.initial_state import InitialState
+from zrun.spec.job import spec_from_dict
+
+
+def write(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def entry(event, attempt=1, **fields):
+    return {"event": event, "attempt": attempt, "rank": 0, **fields}
+
+
+def store_ledger(folder, *entries, attempt=2):
+    write(folder / "node-a" / "saved-work.jsonl", "".join(f"\n{json.dumps(one)}" for one in entries))
+    return Ledger(folder / "node-a", attempt, 0)
+
+
+def version(path):
+    return [path.stat().st_size, path.stat().st_mtime_ns]
+
+
+@pytest.mark.parametrize(("has_gone_on", "content"), [(False, "trained"), (True, "barely trained")])
+@pytest.mark.parametrize("last_write", ["writing", "left"])
+def test_the_original_of_a_file_comes_back(tmp_path, has_gone_on, content, last_write):
+    path = tmp_path / "results.txt"
+    store = tmp_path / "run/originals/before-attempt-2"
+    copy = store / "copies/0123456789ab-results.txt"
+    write(copy, "trained")
+    write(path, "barely trained")
+    original = {"path": str(path), "change": "replaced", "node": "", "version": [7, 1], "inode": path.stat().st_ino}
+    write(store / "records/0a.json", json.dumps(original | {"place": str(copy), "place_version": version(copy)}))
+    write_event = entry(last_write, 2, path=str(path), pid=7, version=version(path))
+    store_ledger(store, write_event, entry("skipped", 2, path="/project/samples"))
+    events = [entry("keeping-originals", 2, first_attempt=2), *([entry("gone-on", 2)] if has_gone_on else [])]
+
+    outcome = restart_undo.undo_restart(store_ledger(tmp_path / "run", *events), are_all_gone=True)
+    assert path.read_text() == content
+    assert has_gone_on or outcome.not_kept == ["/project/samples"]
+
+
+def test_a_copy_of_a_checkpoint_is_known_by_its_digest(tmp_path):
+    (tmp_path / "model.pt").write_text("weights")
+    (tmp_path / "optimizer.pt").write_bytes(bytes(range(251)) * 1000)
+    stored = {"model.pt": "7:9a129038d9a00aed", "optimizer.pt": "251000:e28126f4ec0dcbaf"}
+    assert digest.matches(tmp_path, stored)
+    (tmp_path / "model.pt").write_text("WEIGHTS")
+    assert not digest.matches(tmp_path, stored)
+
+
+def test_the_saves_of_a_script_without_an_optimizer_count_backward_passes():
+    fields = {"step": 0, "kind": 2, "setup": True, "save": None, "new": True, "holds": 1, "passes": 40}
+    entries = [
+        entry("made-early", path="/project/save-40", passes=40),
+        entry("written", path="/project/save-40/model.pt", **fields),
+    ]
+    (save,) = replay_early_saves(entries)
+    assert (save.id, save.created_folders) == ((1, 40), {Path("/project/save-40")})
+    assert save.state_files == [Path("/project/save-40/model.pt")]
+    assert replay_early_saves([*entries, entry("early-saves-cut")]) == []
+
+
+@pytest.mark.parametrize(("initial_value", "was_loaded"), [(0.25, False), (0.5, True)])
+def test_the_optimizers_state_of_the_first_attempt_is_known(tmp_path, initial_value, was_loaded):
+    ledger = store_ledger(tmp_path, entry("began-with-state", digest="39322afb7a881df0"))
+    state = InitialState(MagicMock(rank=0, attempt=2), ledger)
+    state.examine(torch.optim.Adagrad([torch.ones(4, requires_grad=True)], initial_accumulator_value=initial_value))
+    assert ledger.read()[1:] == ([entry("loaded-unseen", 2)] if was_loaded else [])
+    assert state.was_loaded() == was_loaded
+
+
+def test_a_checkpoint_that_was_preserved_by_a_link_survives_the_next_save(tmp_path):
+    path = tmp_path / "last.pt"
+    place = tmp_path / "preserved/resumed-step-9/last.pt"
+    write(place, "trained")
+    os.link(place, path)
+    ledger = store_ledger(tmp_path, entry("preserved-for-other-weights", folders=[str(place.parent)]))
+
+    OtherWeights(MagicMock(ledger=ledger)).on_event(FileEvent(Operation.WRITE, path))
+    path.write_text("barely trained")
+    assert place.read_text() == "trained"
+
+
+def test_an_ultralytics_training_has_its_key(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data.yaml").write_text("nc: 2\n")
+    arguments = {"model": "/project/train/weights/best.pt", "data": "data.yaml", "epochs": 3}
+    trainer_class = type("DetectionTrainer", (), {})
+    assert ultralytics_calls.describe_call(trainer_class, arguments, [[Path("/project/train")]]) == "65dc4a1df376266a"
+
+
+def test_an_ultralytics_training_has_its_saves():
+    key = "65dc4a1df376266a-1"
+    last = Path("/project/train2/weights/last.pt")
+    saved = {".": "7:9a129038d9a00aed"}
+    entries = [
+        entry("ultralytics-began", key=key, last=str(last), found=None),
+        entry("ultralytics-saving", key=key, is_final=True),
+        entry("ultralytics-saved", key=key, digest=saved),
+        entry("ultralytics-returned", key=key),
+    ]
+    call = ultralytics_calls.Call(
+        last, None, digest=saved, is_saved_final=True, is_saving_final=True, has_returned=True
+    )
+    assert ultralytics_calls.replay_calls(entries) == {key: call}
+
+
+def test_the_batches_of_an_evaluation_belong_to_no_step(tmp_path):
+    write(tmp_path / "segment", '{"batch":"A","step":7}\n{"step":7,"withdrawn":true}\n{"batch":"B","step":7}\n')
+    assert RankRecord([tmp_path / "segment"]).steps == {7: ["B"]}
+
+
+def test_a_run_in_the_state_folder_finds_its_checkpoints_in_the_project(tmp_path):
+    write(tmp_path / "project.records/.project-runs", "/project/runs")
+    run_dir = tmp_path / "project.records/train-0fc64f"
+    assert split_runs.find_checkpoints(run_dir, "checkpoints") == Path("/project/runs/train-0fc64f/checkpoints")
+
+
+def test_a_budget_asks_only_for_the_restarts_after_its_own_fault():
+    stored = {"policy": "on-failure", "request_explicit": True, "requesting_budgets": ["hang"]}
+    restart = spec_from_dict({"name": "golden", "run": ["train.py"], "restart": stored}).restart
+    assert (restart.is_requested_for("hang"), restart.is_requested_for("crash")) == (True, False)
