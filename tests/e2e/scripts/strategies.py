@@ -227,6 +227,15 @@ class DeepSpeed:
         for inputs, targets in zip(x.split(self.micro_batch), y.split(self.micro_batch), strict=True):
             self.model.backward(mse_loss(self.model(inputs.to(self.dtype)).float(), targets) * (1e9 if overflow else 1))
             self.model.step()
+        self.await_gathers()  # of the persistent parameters
+
+    def await_gathers(self):
+        """DeepSpeed 0.18 waits only for the last of several all-gathers, which gloo may finish before the others.
+
+        https://github.com/deepspeedai/DeepSpeed/blob/v0.18.4/deepspeed/runtime/zero/partition_parameters.py#L1971
+        """
+        if self.model.zero_optimization_stage() == 3 and import_deepspeed().__version__.startswith("0.18."):
+            dist.barrier()  # gloo's barrier waits for all earlier operations
 
     def evaluate(self):
         with torch.no_grad():
@@ -235,6 +244,7 @@ class DeepSpeed:
     def local_state(self):
         engine = self.model
         with import_deepspeed().zero.GatheredParameters(list(engine.parameters())):
+            self.await_gathers()
             weights = [one.detach().clone() for one in engine.parameters()]
         scale = (
             getattr(engine.optimizer, "loss_scale_config", engine.optimizer).cur_scale
