@@ -135,7 +135,8 @@ class ActedNode(FakeAgent):
                 else 'torch/distributed/c10d.py", line 2868 in all_reduce'
             )
             (into / f"rank-{rank}.txt").write_text(
-                f'Thread 0x{rank:08x} (most recent call first):\n  File "/srv/gpt2/{where}\n'
+                'Thread 0x000000ff "storage" (most recent call first):\n  File "/zrun/storage.py", line 93 in _run\n\n'
+                f'Thread 0x{rank:08x} "MainThread" (most recent call first):\n  File "/srv/gpt2/{where}\n'
                 '  File "/srv/gpt2/train.py", line 61 in <module>\n'
             )
 

@@ -50,9 +50,15 @@ export function Groups({ groups }) {
     <pre tabindex="0">${plain(group.stack.trimEnd())}</pre></details>`)}</div>`;
 }
 
-/** The first line that names a place in the code. */
+/** faulthandler does not label the main thread, but prints it last. */
+function mainThread(stack) {
+  const threads = stack.split(/^(?=(?:Current thread|Thread) )/m);
+  return threads.find((thread) => thread.split("\n")[0].includes('"MainThread"')) ?? threads.at(-1);
+}
+
+/** The main thread's innermost frame. */
 function placeIn(stack) {
-  const found = /File "([^"]+)", line (\d+)(?: in (\S+))?|(\S+) \((\S+?):(\d+)\)/.exec(plain(stack));
+  const found = /File "([^"]+)", line (\d+)(?: in (\S+))?|(\S+) \((\S+?):(\d+)\)/.exec(mainThread(plain(stack)));
   if (!found) return "";
   const [, file, line, where, name, path, at] = found;
   return `${where ?? name ?? ""} ${(file ?? path).split("/").at(-1)}:${line ?? at}`.trim();
