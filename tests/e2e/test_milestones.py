@@ -34,7 +34,7 @@ def test_the_oldest_make_room_for_the_saves_and_for_the_written_snapshot(make_jo
     assert done.returncode == 100, done.stderr
     assert "zrun has deleted the checkpoint of step 1000, which only the default" in done.stderr
     assert "failed; training continues" not in done.stderr
-    assert "zrun deleted the default milestones of these steps: 3000" in " ".join(done.stderr.split())
+    assert "zrun deleted the older checkpoints of these steps: 3000" in " ".join(done.stderr.split())
     assert steps_on(disk) == [4000, 5000, 6000, 6500, 7000, 7100]
     assert [saved["step"] for saved in job.verdict["checkpoints"] if saved["tier"] == "disk"] == steps_on(disk)
 

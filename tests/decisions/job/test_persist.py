@@ -58,7 +58,7 @@ def test_the_verdict_names_the_milestones_that_made_room():
     play.given(heard("a", "idle", 1, snapshot=HELD, persisted=msgspec.structs.replace(WRITTEN, pruned=(10,))))
     job = play.done()
     assert [saved.step for saved in job.checkpoints] == [50, 60]
-    assert verdict_view(job)["reason"].endswith("zrun deleted the default milestones of these steps: 10")
+    assert verdict_view(job)["reason"].endswith("zrun deleted the older checkpoints of these steps: 10")
 
 
 def test_advice_to_fix_a_bug_is_followed_by_the_command_to_continue():

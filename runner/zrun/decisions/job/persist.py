@@ -232,5 +232,5 @@ def _finish(context: EventContext, result: Persisted) -> None:
         reason = conclusion.reason()
     if result.pruned:
         steps = format_list(result.pruned, 8)
-        reason += f"; to make room, zrun deleted the default milestones of these steps: {steps}"
+        reason += f"; to make room, zrun deleted the older checkpoints of these steps: {steps}"
     context.finish(conclusion.stage, reason)
