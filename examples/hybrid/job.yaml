@@ -1,4 +1,4 @@
-# A small language model, sharded over two ranks of this machine. It takes a few minutes on two cores:
+# A small language model, sharded over two ranks of this machine. It takes a minute or two on two cores:
 #   ./zrun launch examples/hybrid/job.yaml
 #   ./zrun launch examples/hybrid/job.yaml -- --strategy ddp
 name: hybrid
