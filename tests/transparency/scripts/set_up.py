@@ -123,3 +123,4 @@ for step in range(1, 11):
 Path(folder).mkdir(exist_ok=True)
 torch.save(model.cpu().state_dict(), f"{folder}/weights-{RANK}.pt")
 dist.destroy_process_group()
+os._exit(0)  # a thread of gloo can abort an interpreter that is shutting down, and torchrun would then restart
