@@ -159,6 +159,14 @@ TAKE_OVER = _row(
     rules.added_entry("variable PYTHONPATH", r".*/zrun/core/command/site"),
     always=True,
 )
+SITE_MODULE = _row(
+    Form.IN_FRONT,
+    "Finding the launcher",
+    "In front of a command, zrun gets [a `sitecustomize` module]",
+    # This does not show with an interpreter that has such a module of its own, like Debian's.
+    rules.when("packages", lambda bare, zrun: bool(bare and zrun) and set(zrun) == {*bare, "sitecustomize"}),
+    always=True,
+)
 UNBUFFERED = _row(
     Form.IN_FRONT,
     "Buffering",
