@@ -5,7 +5,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 from itertools import dropwhile
 
 from tests.e2e.chaos import small_disk
@@ -37,11 +36,7 @@ def twice(side, line):
 
 def with_tool(side, line):
     """Install tuner.py as pip would."""
-    tool = side.root / "bin" / "tuner"
-    tool.parent.mkdir()
-    code = f"import sys\nsys.path[0] = '{side.folder}'\nfrom tuner import main\nsys.exit(main())\n"
-    tool.write_text(f"#!{sys.executable}\n{code}")
-    tool.chmod(0o755)
+    side.install_program("tuner", f"sys.path[0] = '{side.folder}'\nfrom tuner import main")
     to_the_end(side, line)
 
 

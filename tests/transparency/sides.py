@@ -57,6 +57,18 @@ class Side:
         variables["MLFLOW_DISABLE_TELEMETRY"] = "true"  # or it exports a random id, and may use the network
         self.job = Job(self.folder, variables)
 
+        # A .venv that uses an earlier installation of torch has no torchrun. That installation's own would start the
+        # ranks in another Python than zrun's, which gives them an entry in PYTHONPATH.
+        if not Path(sys.executable).with_name("torchrun").exists():
+            self.install_program("torchrun", "from torch.distributed.run import main")
+
+    def install_program(self, name, import_main):
+        """Put a program on the PATH as pip would. The code `import_main` defines its `main`."""
+        program = self.root / "bin" / name
+        program.parent.mkdir(exist_ok=True)
+        program.write_text(f"#!{sys.executable}\nimport sys\n{import_main}\nsys.exit(main())\n")
+        program.chmod(0o755)
+
     @property
     def folder(self):
         return self.root / "work"
