@@ -1,6 +1,8 @@
 """The dashboard in a real browser, against a real coordinator, while faults are injected."""
 
 import re
+import subprocess
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -148,6 +150,21 @@ def test_stacks_are_taken_after_a_question_and_equal_ones_shown_once(show: Show,
     page.get_by_role("button", name="Capture").click()
     expect(page.get_by_text("7 ranks")).to_be_visible()
     expect(page.get_by_text("__getitem__ data.py:10")).to_be_visible()
+
+
+def test_a_fatal_dump_is_labelled_with_the_thread_that_crashed(show: Show, open_page: Open) -> None:
+    script = (
+        "import os, resource, threading\n"
+        "def prefetch(): os.abort()\n"
+        "resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
+        "threading.Thread(target=prefetch).start()\n"
+        "threading.Event().wait()\n"
+    )
+    crash = subprocess.run(
+        [sys.executable, "-Xfaulthandler", "-c", script], capture_output=True, text=True, check=False
+    )
+    label = "async (stack) => (await import('/assets/stacks.js')).placeIn(stack)"
+    assert open_page(show).evaluate(label, crash.stderr) == "prefetch <string>:2"
 
 
 def test_nothing_overflows_on_a_phone(show: Show, open_page: Open) -> None:

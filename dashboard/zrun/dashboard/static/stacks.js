@@ -51,14 +51,15 @@ export function Groups({ groups }) {
 }
 
 /** faulthandler does not label the main thread, but prints it last. */
-function mainThread(stack) {
+function crashedOrMainThread(stack) {
   const threads = stack.split(/^(?=(?:Current thread|Thread) )/m);
-  return threads.find((thread) => thread.split("\n")[0].includes('"MainThread"')) ?? threads.at(-1);
+  const heading = stack.startsWith("Fatal Python error") ? "Current thread" : '"MainThread"';
+  return threads.find((thread) => thread.split("\n")[0].includes(heading)) ?? threads.at(-1);
 }
 
-/** The main thread's innermost frame. */
-function placeIn(stack) {
-  const found = /File "([^"]+)", line (\d+)(?: in (\S+))?|(\S+) \((\S+?):(\d+)\)/.exec(mainThread(plain(stack)));
+/** The innermost frame of the thread that crashed, or else of the main thread. */
+export function placeIn(stack) {
+  const found = /File "([^"]+)", line (\d+)(?: in (\S+))?|(\S+) \((\S+?):(\d+)\)/.exec(crashedOrMainThread(plain(stack)));
   if (!found) return "";
   const [, file, line, where, name, path, at] = found;
   return `${where ?? name ?? ""} ${(file ?? path).split("/").at(-1)}:${line ?? at}`.trim();
