@@ -6,7 +6,7 @@
 - An `sh` block is not run.
 
 Words must be printed as they are shown. A word with a digit may differ, unless it numbers a rank or an attempt.
-`…` stands for any text.
+`…` stands for any text. A kill may happen to interrupt a snapshot, and its cause then begins with "in a save,".
 """
 
 import os
@@ -72,6 +72,8 @@ def line_pattern(line):
             patterns.append(f"{re.escape(word)}?")
         else:
             patterns.append(re.escape(word))
+        if word in {"RECOVERING:", "crash:"} and "killed" in words:
+            patterns.append("(?:in a save,)?")
     return re.compile(r"[ \t]*".join(patterns))
 
 

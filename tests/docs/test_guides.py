@@ -70,6 +70,14 @@ def test_a_figure_may_turn_a_shown_plural_into_a_singular():
     assert find_lines(["32 steps lost"], "1 step lost")[1] == []
 
 
+@pytest.mark.parametrize("label", ["RECOVERING:", "crash:"])
+def test_a_shown_kill_may_have_interrupted_a_snapshot(label):
+    shown = [f"{label} rank 1 was killed by SIGKILL"]
+    assert find_lines(shown, f"{label} in a save, rank 1 was killed by SIGKILL")[1] == []
+    assert find_lines(shown, f"{label} in a save, rank 0 was killed by SIGKILL")[1] == shown
+    assert find_lines(shown, f"{label} in an evaluation, rank 1 was killed by SIGKILL")[1] == shown
+
+
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.timeout(900)
