@@ -69,14 +69,19 @@ def collect(release):
         (run,) = folder.glob("runs/golden-*")
         with mock.patch.dict(os.environ, XDG_STATE_HOME=str(folder / "state")), contextlib.chdir(folder):
             registry.register(run.name, "golden", run)
-            return {command: _ask(command, folder) for command in (*READING, *OTHERS)}
+            return {command: _summarize(command) for command in (*READING, *OTHERS)}
 
 
-def _ask(command, folder):
+def ask(command):
+    """Return the command's exit code, and the JSON values that it has printed in the job's folder."""
     output = io.TextIOWrapper(io.BytesIO(), write_through=True)
     with contextlib.redirect_stdout(output):
         status = main([*command.split(), "--json"])
-    values = list(_parse(output.buffer.getvalue().decode().replace(str(folder), "/GOLDEN_WORKDIR")))
+    return status, list(_parse(output.buffer.getvalue().decode().replace(str(Path.cwd()), "/GOLDEN_WORKDIR")))
+
+
+def _summarize(command):
+    status, values = ask(command)
     answer = {"status": status, "keys": sorted(set(keys_of(values)))}
     return answer | {"values": values} if command in READING else answer
 

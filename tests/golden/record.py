@@ -8,12 +8,13 @@ import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.golden import answers, commands, entry_points, failures, formats, histories, interface, runs
+from tests.golden import answers, commands, entry_points, failures, formats, histories, interface, runs, shown, upgrades
 from tests.golden.records import jobs
 
 from zrun.decisions.job.machine import JobMachine
 
-PARTS = ("interface", "formats", "histories", *runs.RUNS, *commands.COMMANDS, *failures.JOBS, *jobs.JOBS, "answers")
+_ARCHIVES = (*runs.RUNS, *commands.COMMANDS, *failures.JOBS, *jobs.JOBS, *upgrades.JOBS)
+PARTS = ("interface", "formats", "histories", *_ARCHIVES, "answers", "shown")
 
 
 def record_histories(target):
@@ -54,12 +55,16 @@ def main(parts):
             record_histories(target)
         elif part == "answers":
             answers.record(target)
+        elif part == "shown":
+            shown.record(target)
         elif part in commands.COMMANDS:
             commands.record(part, target / f"command-{part}.tar.xz")
         elif part in failures.JOBS:
             failures.record(part, target / f"failed-{part}.tar.xz")
         elif part in jobs.JOBS:
             jobs.record(part, target / f"records-{part}.tar.xz")
+        elif part in upgrades.JOBS:
+            upgrades.record(part, target / f"upgrade-{part}.tar.xz")
         else:
             runs.record(part, target / f"run-{part}.tar.xz")
 

@@ -36,6 +36,8 @@ RUNS = {
     "unedited-lightning": Run("unedited.py", "lightning", 1),
 }
 PYTHON = "/GOLDEN_PYTHON"
+COORDINATOR = "coordinator"
+"""The directory of a standing coordinator, whose jobs have no journals of their own."""
 _ARCHIVED = {"checkpoints", "journal.db", "job.yaml", "spec.json", "verdict.json", "learned.json", "series.json"}
 _LEDGERS = "node-*/saved-work.jsonl"
 _RECORDS = (
@@ -118,15 +120,19 @@ def _launch(run, folder, preempt):
 
 
 def launch(folder, variables):
-    """Launch the folder's job file. A run records its variables, so it gets few of the recording machine's."""
+    command = [sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"]
+    return subprocess.call(command, cwd=folder, env=build_environment(folder, variables))
+
+
+def build_environment(folder, variables):
+    """A run records its variables, so it gets few of the recording machine's."""
     (folder.parent / "sitecustomize.py").write_text(_NAME_THE_NODE)
-    env = variables | {
+    return variables | {
         "HOME": str(Path.home()),
         "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
         "PYTHONPATH": os.pathsep.join(filter(None, [str(folder.parent), variables.get("PYTHONPATH")])),
         "XDG_STATE_HOME": f"{folder}-state",
     }
-    return subprocess.call([sys.executable, "-m", "zrun.cli.main", "launch", "job.yaml"], cwd=folder, env=env)
 
 
 def without_owner(member):
@@ -145,7 +151,7 @@ def _placeholders(folder):
 
 
 def _substitute(folder, replacements):
-    for run in folder.glob("runs/*-*"):
+    for run in [*folder.glob("runs/*-*"), *folder.glob(COORDINATOR)]:
         substitute_in_run(run, replacements)
 
 
@@ -162,6 +168,8 @@ def substitute_in_run(run, replacements):
     for path in {path for pattern in _TEXTS for path in run.glob(pattern)}:
         if not path.is_relative_to(run / "checkpoints"):
             path.write_text(_NETWORKS.sub('"networks": {}', convert(path.read_text())))
+    if not (run / "journal.db").exists():
+        return
     with closing(sqlite3.connect(run / "journal.db", isolation_level=None)) as journal:
         journal.create_function(
             "convert", 1, lambda blob: msgspec.msgpack.encode(convert(msgspec.msgpack.decode(blob)))
