@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.agent.logs.collector import MAX_FORWARDED_LINES, AttemptLogs
 from zrun.agent.logs.encode import LineEncoder
-from zrun.agent.logs.parse import LogSource, level_of, levels_of
+from zrun.agent.logs.parse import LogSource, level_of, levels_of, parse_line
 from zrun.agent.logs.splitter import LineSplitter
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
@@ -56,7 +56,7 @@ PIECES = st.sampled_from(
 @given(st.lists(st.lists(PIECES, max_size=5).map("".join), min_size=1, max_size=6))
 def test_the_level_of_each_line_is_parsed_from_its_text(lines: list[str]) -> None:
     text = "\n".join([*lines, ""])
-    found = levels_of(text.encode(), text)
+    found = levels_of(text)
     wanted = [
         next((level for level, pattern in PATTERNS if re.search(pattern, line, re.ASCII)), "info") for line in lines
     ]
@@ -108,6 +108,18 @@ def test_json_lines_keep_all_their_fields_among_text_lines(texts: list[str]) -> 
 )
 def test_only_plain_text_is_encoded_in_bulk(text: str, in_bulk: bool) -> None:
     assert (LINES.encode_chunk(text.encode() + b"\n", 1.0, 3, None, Redactor()) is not None) == in_bulk
+
+
+@pytest.mark.parametrize(
+    "line",
+    [b"caf\xe9 ERROR", b"\xe9ERROR", b"cut \xe2\x82", b"\xed\xa0\x80", b"\xff" * 1100 + b" ERROR"],
+    ids=["latin-1", "before a keyword", "cut off", "surrogate", "beyond the search limit once escaped"],
+)
+def test_invalid_bytes_give_the_same_line_in_bulk_and_singly(line: bytes) -> None:
+    chunk = LINES.encode_chunk(line + b"\n", 1.0, 3, None, Redactor())
+    assert chunk is not None
+    assert chunk.lines == LINES.encode_line(parse_line(line), 1.0, 3, None)
+    assert "\\x" in json.loads(chunk.lines)["msg"]
 
 
 def test_a_flood_of_warnings_leaves_room_for_the_error(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """Encodes a rank's output as JSON lines, line by line or, for plain text, a chunk in a few C-level passes.
 
-The bulk path rejects chunks with invalid UTF-8, a secret or a JSON line, and the caller falls back to single lines.
+The bulk path rejects chunks with a secret or a JSON line, and the caller falls back to single lines.
 Both paths give the same result. Below, `head` is the prefix of a JSON line up to its level, and a chunk ends with a
 newline and contains no SEPARATOR.
 
@@ -39,9 +39,9 @@ class EncodedChunk:
     """One level for all lines, or one per line."""
 
 
-def _encode_text(data: bytes, text: str, head: str) -> EncodedChunk:
-    """Encode plain text lines. `data` is `text` in UTF-8."""
-    levels = levels_of(data, text)
+def _encode_text(text: str, head: str) -> EncodedChunk:
+    """Encode plain text lines."""
+    levels = levels_of(text)
     escaped_chunk = msgspec.json.encode(text[:-1].replace("\n", SEPARATOR))
     if isinstance(levels, list):
         escaped_lines = escaped_chunk.decode()[1:-1].split(SEPARATOR)  # without the quotes around the whole
@@ -82,13 +82,10 @@ class LineEncoder:
         # A line may end with several carriage returns. The test for a single byte is only a fast way to rule them out.
         while b"\r" in data and b"\r\n" in data:
             data = data.replace(b"\r\n", b"\n")
-        try:
-            text = data.decode()
-        except UnicodeDecodeError:
-            return None
+        text = data.decode("utf-8", "backslashreplace")
         if redactor.active and redactor.finds_secret_in(text):
             return None
-        return _encode_text(data, text, self._head_for(at, step, batch))
+        return _encode_text(text, self._head_for(at, step, batch))
 
     def encode_line(self, parsed: ParsedLine, at: float, step: int | None, batch: str | None) -> bytes:
         """Encode one line, including its newline. Lone surrogates must already be escaped."""

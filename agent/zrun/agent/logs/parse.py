@@ -140,12 +140,13 @@ def level_of(text: str) -> str:
     if "\r" in text:
         text = _visible_text(text.replace("\r\n", "\n"))
     text = text[:_SEARCH_LIMIT].replace("\n", " ") + "\n"
-    levels = levels_of(text.encode(), text)
+    levels = levels_of(text)
     return levels if isinstance(levels, str) else levels[0]
 
 
-def levels_of(data: bytes, text: str) -> str | list[str]:
-    """Return one level for all lines of `text`, or one per line. `text` ends with a newline; `data` is its UTF-8."""
+def levels_of(text: str) -> str | list[str]:
+    """Return one level for all lines of `text`, or one per line. `text` ends with a newline."""
+    data = text.encode()
     # Most output has no keyword. Its capital letters alone are a much shorter text in which to rule one out.
     capitals = data.translate(None, _NON_CAPITALS)
     keywords = [
