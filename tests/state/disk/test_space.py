@@ -9,6 +9,7 @@ from tests.core import written
 from torch import nn
 
 from zrun.core.host import file_system
+from zrun.core.strings.formatting import format_size
 from zrun.state.checkpointer import Checkpointer
 from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
@@ -79,8 +80,8 @@ def test_the_newest_checkpoint_tells_more_than_an_estimate(outlook: Any, tmp_pat
     size = sum(path.stat().st_size for path in tmp_path.glob("*/*.safetensors"))
     assert outlook(3 * size) == "", "those that are there will go"
     assert outlook(3 * size - 1).endswith(
-        f"4 checkpoints of {size} bytes in {tmp_path}, {3 * size - 1} bytes free plus {size} bytes of existing "
-        "checkpoints; lower it, or free up space"
+        f"4 checkpoints of {format_size(size)} in {tmp_path}, {format_size(3 * size - 1)} free "
+        f"plus {format_size(size)} of existing checkpoints; lower it, or free up space"
     )
 
 
@@ -98,10 +99,21 @@ def test_required_and_free_space_are_reported(outlook: Any, tmp_path: Path) -> N
     assert outlook(100).startswith("checkpoint.keep will not fit")
     assert outlook(-1) == "", "nobody can say"
     assert outlook(399) == (
-        f"checkpoint.keep will not fit: about 400 bytes needed for 4 checkpoints of 100 bytes in {tmp_path}, 399 bytes "
+        f"checkpoint.keep will not fit: about 400 B needed for 4 checkpoints of 100 B in {tmp_path}, 399 B "
         "free; lower it, or free up space"
     )
     assert outlook(400) == ""
+
+
+def test_a_shortage_is_given_in_readable_sizes(tmp_path: Path) -> None:
+    gib = 1 << 30
+    assert space.describe_shortage(space.Room(3 * gib, 6 * gib, 4 * gib), tmp_path, Retention(3)) == (
+        f"checkpoint.keep will not fit: about 12.0 GiB needed for 4 checkpoints of 3.0 GiB in {tmp_path}, "
+        "4.0 GiB free plus 6.0 GiB of existing checkpoints; lower it, or free up space"
+    )
+    assert space.describe_shortage(space.Room(3 * gib, 0, gib // 2), tmp_path, Retention(3)).startswith(
+        f"disk full: 3.0 GiB needed for a checkpoint in {tmp_path}, 512.0 MiB free: free up space"
+    )
 
 
 def test_a_new_run_is_refused_and_a_resumed_one_is_warned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,10 +124,10 @@ def test_a_new_run_is_refused_and_a_resumed_one_is_warned(tmp_path: Path, monkey
     with pytest.raises(DiskFullError, match=rf"disk full: {needed} bytes needed .*, {needed - 1} bytes free"):
         space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
     space.check(train_state, tmp_path, Retention(3), resumed=True, warn=told.append)
-    assert [f"{needed - 1} bytes free" in text for text in told] == [True]
+    assert [f"{format_size(needed - 1)} free" in text for text in told] == [True]
     monkeypatch.setattr(file_system, "free_bytes", lambda path: needed * 3)
     space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
-    assert told[1].startswith(f"checkpoint.keep will not fit: about {needed * 4} bytes needed for 4 checkpoints")
+    assert told[1].startswith(f"checkpoint.keep will not fit: about {format_size(needed * 4)} needed for 4 ")
     monkeypatch.setattr(file_system, "free_bytes", lambda path: needed * 4)
     space.check(train_state, tmp_path, Retention(3), resumed=False, warn=told.append)
     assert len(told) == 2

@@ -15,11 +15,12 @@ from torch.optim import Optimizer
 
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
+from zrun.core.strings.formatting import format_size
 from zrun.formats.checkpoint.directory import scan
 from zrun.state.components.optimizer import get_class_name
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk.milestones import DefaultMilestones
-from zrun.state.disk.write_errors import make_disk_full_error
+from zrun.state.disk.write_errors import SPACE_HINT, make_disk_full_error
 from zrun.watch.objects.engines.adapter import Partition
 
 _TENSORS_PER_PARAMETER: Final = {
@@ -105,13 +106,15 @@ def describe_shortage(room: Room, directory: StoragePath, retention: Retention) 
     if room.fits(retention.peak_checkpoint_count):
         return ""
     if free < needed:
-        refused = make_disk_full_error(directory, needed, free)
-        return f"{refused}: {refused.hint}"
-    existing = f" plus {held} bytes of existing checkpoints" if held else ""
+        return (
+            f"disk full: {format_size(needed)} needed for a checkpoint in {directory}, {format_size(free)} free: "
+            f"{SPACE_HINT}"
+        )
+    existing = f" plus {format_size(held)} of existing checkpoints" if held else ""
     return (
-        f"checkpoint.keep will not fit: about {needed * retention.peak_checkpoint_count} bytes needed "
-        f"for {retention.peak_checkpoint_count} checkpoints of {needed} bytes in {directory}, "
-        f"{free} bytes free{existing}; lower it, or free up space"
+        f"checkpoint.keep will not fit: about {format_size(needed * retention.peak_checkpoint_count)} needed "
+        f"for {retention.peak_checkpoint_count} checkpoints of {format_size(needed)} in {directory}, "
+        f"{format_size(free)} free{existing}; lower it, or free up space"
     )
 
 

@@ -10,7 +10,7 @@ from zrun.core.host.file_system import free_bytes
 from zrun.core.storage.path import StoragePath
 
 _FULL: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
-_SPACE_HINT: Final = "free up space, lower checkpoint.keep, or point checkpoint.dir at a larger disk"
+SPACE_HINT: Final = "free up space, lower checkpoint.keep, or point checkpoint.dir at a larger disk"
 _LIMIT_HINTS: Final = {
     errno.EDQUOT: "raise the quota, lower checkpoint.keep, or point checkpoint.dir elsewhere",
     errno.EFBIG: "raise the limit on file sizes (ulimit -f), or point checkpoint.dir at a file system that allows more",
@@ -62,15 +62,16 @@ def explain_error(error: OSError, path: StoragePath) -> CheckpointError:
     where = error.filename or path
     detail = f"{error.strerror or error} at {where} ({describe_free_space(Path(str(where)))})"
     if is_full(error):
-        return DiskFullError(f"disk full: {detail}", hint=_LIMIT_HINTS.get(error.errno or 0, _SPACE_HINT))
+        return DiskFullError(f"disk full: {detail}", hint=_LIMIT_HINTS.get(error.errno or 0, SPACE_HINT))
     cause, hint = _CAUSES_AND_HINTS.get(error.errno or 0, ("", ""))
     return CheckpointError(f"cannot write{', ' if cause else ''}{cause}: {detail}", hint=hint)
 
 
 def make_disk_full_error(directory: StoragePath, needed: int, free: int) -> DiskFullError:
     """Return the error for a lack of space that was detected before writing."""
+    # The sizes are in bytes, because a unit that changed between attempts would change the failure's signature.
     return DiskFullError(
-        f"disk full: {needed} bytes needed for a checkpoint in {directory}, {free} bytes free", hint=_SPACE_HINT
+        f"disk full: {needed} bytes needed for a checkpoint in {directory}, {free} bytes free", hint=SPACE_HINT
     )
 
 
