@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.hooks.patches import Patches
-from zrun.core.hooks.versions import release_of
 from zrun.core.strings.formatting import format_list
+from zrun.core.support import release_of
 from zrun.formats.script_saves.saves import Save
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.handover import Handover, Option

@@ -3,6 +3,8 @@
 Must stay importable on unsupported systems and old Pythons.
 """
 
+from __future__ import annotations
+
 import re
 import sys
 from typing import Final
@@ -16,10 +18,16 @@ BYTECODE_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
 BYTECODE_RANGE: Final = f"{BYTECODE_PYTHONS[0]} to {BYTECODE_PYTHONS[-1]}"
 
 
+def release_of(version: str) -> tuple[int, ...]:
+    """`2.17.0.dev20270101+cu132` -> (2, 17). Empty if the version has another form."""
+    match = re.match(r"(\d+)\.(\d+)", version)
+    return tuple(map(int, match.groups())) if match else ()
+
+
 def is_older_version(version: str, minimum: str) -> bool:
     """Compares major and minor, so `2.6.0a0+nv24.12` counts as 2.6. A version without them is not called older."""
-    match = re.match(r"(\d+)\.(\d+)", version)
-    return match is not None and [int(match[1]), int(match[2])] < [int(part) for part in minimum.split(".")]
+    release = release_of(version)
+    return bool(release) and release < release_of(minimum)
 
 
 def own_python() -> str:
@@ -57,7 +65,7 @@ def rank_problem(python: str, torch: str) -> str:
 
 def rank_limitation(python: str) -> str:
     """What is switched off for ranks on this supported Python; empty if nothing is."""
-    if ".".join(python.split(".")[:2]) in BYTECODE_PYTHONS:
+    if release_of(python) in map(release_of, BYTECODE_PYTHONS):
         return ""
     return (
         f"early exception detection is off on Python {python} (it needs {BYTECODE_RANGE}): "

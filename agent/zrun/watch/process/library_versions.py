@@ -6,6 +6,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.hooks import patches, versions
+from zrun.core.support import release_of
 from zrun.watch.rank.context import RankContext
 
 _DUMP_FILE_RENAMED_IN: Final = (2, 8)
@@ -31,7 +32,7 @@ def warn_if_untested(rank: RankContext, library: str, module: ModuleType) -> Non
 
 def adapt_to_torch(version: str) -> None:
     """Set the flight recorder's dump file under its former variable too, if this torch reads only that one."""
-    release = versions.release_of(version)
+    release = release_of(version)
     current, deprecated = env.FLIGHT_DUMP_FILES
     if release and release < _DUMP_FILE_RENAMED_IN and env.get(current) and not env.get(deprecated):
         env.put(deprecated, env.get(current))

@@ -1,17 +1,11 @@
 """Compares a library's version with those that zrun was tested with."""
 
-import re
 from typing import Final
 
 from zrun.core.hooks.table import SUPPORTED
+from zrun.core.support import release_of
 
 ADVICE: Final = "check your job with `zrun drill`"
-
-
-def release_of(version: str) -> tuple[int, ...]:
-    """`2.17.0.dev20270101+cu132` -> (2, 17). Empty if the version has another form."""
-    match = re.match(r"(\d+)\.(\d+)", version)
-    return tuple(map(int, match.groups())) if match else ()
 
 
 def describe_untested(library: str, version: str) -> str:
