@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import sources
+from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.run_dir import RunFolder
@@ -183,9 +184,8 @@ def _write(path: Path, text: str) -> None:
 
 
 def _replace(path: Path, text: str) -> None:
-    temporary = path.with_suffix(".tmp")
-    _write(temporary, text)
-    temporary.replace(path)
+    make_folder(path.parent)
+    atomic_files.write_bytes(path, text.encode(), durable=False)
 
 
 def _absolute(name: str) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from zrun.core.host.atomic_files import create_exclusive
+from zrun.core.host.atomic_files import create_exclusive, write_bytes
 
 
 @pytest.mark.parametrize("links", [True, False])
@@ -21,6 +21,16 @@ def test_a_full_disk_leaves_no_empty_file(tmp_path: Path, monkeypatch: pytest.Mo
     with pytest.raises(OSError, match="No space left"):
         create_exclusive(tmp_path / "claim-2", b"{}")
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("durable", "syncs"), [(True, 2), (False, 0)])
+def test_only_a_durable_replacement_waits_for_the_disk(tmp_path, monkeypatch, durable, syncs):
+    synced = []
+    monkeypatch.setattr(os, "fsync", synced.append)
+    (tmp_path / "record").write_bytes(b"old")
+    write_bytes(tmp_path / "record", b"new", durable=durable)
+    assert [(path.name, path.read_bytes()) for path in tmp_path.iterdir()] == [("record", b"new")]
+    assert len(synced) == syncs
 
 
 def refuse(source: Path, target: Path) -> None:

@@ -7,14 +7,14 @@ The changed tensors may also be stored whole, as a *correction* with which a res
 """
 
 import json
-import os
 import shutil
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.host.private_files import make_folder, write_text
+from zrun.core.host import atomic_files
+from zrun.core.host.private_files import make_folder
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify.digests import Digest
 from zrun.restart.verify.optimizer_state import Sample
@@ -70,11 +70,9 @@ class References:
         )
 
     def write(self, save: SaveId, reference: Reference) -> None:
-        # The name has the pid, because a script may start several process groups, each with a rank of this number.
-        temporary = self._path(save, f".{os.getpid():06x}.tmp")
-        make_folder(temporary.parent)
-        write_text(temporary, json.dumps(asdict(reference)))
-        temporary.replace(self._path(save, ".json"))
+        path = self._path(save, ".json")
+        make_folder(path.parent)
+        atomic_files.write_bytes(path, json.dumps(asdict(reference)).encode(), durable=False)
         self._written.add(save)
 
     def read(self, save: SaveId) -> Reference | None:

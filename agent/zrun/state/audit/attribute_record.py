@@ -6,7 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from zrun.core import env
-from zrun.core.host.private_files import make_folder, write_text
+from zrun.core.host import atomic_files
+from zrun.core.host.private_files import make_folder
 from zrun.core.run_dir import RunFolder
 from zrun.watch.rank.context import current_rank
 
@@ -19,5 +20,4 @@ def write(restored: Sequence[str], not_restored: Mapping[str, str], unseen: Mapp
     record = {"attempt": current_rank().attempt, "restored": restored, "not_restored": not_restored, "unseen": unseen}
     with suppress(OSError):  # a full disk is reported by whatever needs it more
         make_folder(file.parent)
-        write_text(file.with_suffix(".tmp"), json.dumps(record))
-        file.with_suffix(".tmp").replace(file)
+        atomic_files.write_bytes(file, json.dumps(record).encode(), durable=False)

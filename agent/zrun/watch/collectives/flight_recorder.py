@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.guard import Guard
+from zrun.core.host import atomic_files
 from zrun.watch.rank.context import RankContext
 
 _TOO_LARGE: Final = 32 << 20
@@ -56,10 +57,7 @@ class FlightDump:
         self.thread = start_thread(self._guard, recorder.collective_device(), self._write)
 
     def _write(self) -> None:
-        unfinished = self._path.with_suffix(".flight-tmp")
-        unfinished.write_text(json.dumps(_dump()))
-        unfinished.chmod(0o600)
-        unfinished.replace(self._path)
+        atomic_files.write_bytes(self._path, json.dumps(_dump()).encode(), durable=False)
 
 
 def _dump() -> dict[str, Any]:

@@ -24,7 +24,7 @@ from typing import Any, Final
 from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches, is_on
-from zrun.core.host import procfs
+from zrun.core.host import atomic_files, procfs
 from zrun.watch.process import own_modules, script_children
 from zrun.watch.process.script_children import Worker
 from zrun.watch.rank.context import RankContext
@@ -106,13 +106,10 @@ class _Spawner:
                 invitation.unlink(missing_ok=True)
                 return
             content = pickle.dumps(self._new_workers.prepare_any_child())
-            draft = invitation.with_suffix(f".{threading.get_native_id()}")
             tracker = find_tracker()
             # The tracker of the script's saves must not take this file for one.
             with tracker.paused() if tracker is not None else nullcontext():
-                draft.touch(0o600)
-                draft.write_bytes(content)
-                draft.replace(invitation)
+                atomic_files.write_bytes(invitation, content, durable=False)
 
     def after_fork(self) -> None:
         if (worker_start := _starting.worker) is not None:

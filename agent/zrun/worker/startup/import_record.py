@@ -13,7 +13,6 @@ import hashlib
 import json
 import os
 import re
-import secrets
 import sys
 import threading
 import time
@@ -25,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
-from zrun.core.host.private_files import write_text
+from zrun.core.host import atomic_files
 from zrun.core.host.trust import read_own
 from zrun.core.ipc.rank_secrets import declared_secrets
 from zrun.core.strings.redact import Redactor
@@ -229,9 +228,7 @@ class ImportRecorder:
 
         final_variables = without_secrets(self._state.variables()) if self._done else None
         record = ImportRecord(imports, [*self._zrun_modules], final_variables)
-        unfinished = self._path.with_name(f".{self._path.name}.{secrets.token_hex(4)}")
-        write_text(unfinished, json.dumps(asdict(record)))
-        unfinished.replace(self._path)
+        atomic_files.write_bytes(self._path, json.dumps(asdict(record)).encode(), durable=False)
 
 
 def _is_running(name: str) -> bool:

@@ -11,10 +11,13 @@ NO_RENAMES: Final = {errno.EOPNOTSUPP, errno.ENOSYS}
 """Errors from file systems that cannot rename a file, such as Mountpoint for S3."""
 
 
-def write_bytes(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """Replace a file atomically and durably. Raises OSError, and then leaves no temporary file."""
+def write_bytes(path: Path, data: bytes, *, mode: int = 0o600, durable: bool = True) -> None:
+    """Replace a file atomically. Raises OSError, and then leaves no temporary file.
+
+    Without `durable`, the call does not wait for the disk, and the file survives only a crash of the process.
+    """
     temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
-    _write_new(temporary, data, mode)
+    _write_new(temporary, data, mode, durable=durable)
     try:
         temporary.replace(path)
     except BaseException as error:
@@ -24,7 +27,8 @@ def write_bytes(path: Path, data: bytes, *, mode: int = 0o600) -> None:
         if not lacks_renames:
             raise
         _write_object(path, data, mode)
-    fsync_folder(path.parent)
+    if durable:
+        fsync_folder(path.parent)
 
 
 def _write_object(path: Path, data: bytes, mode: int) -> None:
@@ -83,22 +87,23 @@ def _is_linked(path: Path) -> bool:
     return False
 
 
-def _write_new(path: Path, data: bytes, mode: int) -> None:
+def _write_new(path: Path, data: bytes, mode: int, *, durable: bool = True) -> None:
     """Create a file, and remove it if the write fails."""
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
-        _write_and_close(handle, data)
+        _write_and_close(handle, data, durable=durable)
     except BaseException:
         with contextlib.suppress(OSError):
             path.unlink()
         raise
 
 
-def _write_and_close(handle: int, data: bytes) -> None:
+def _write_and_close(handle: int, data: bytes, *, durable: bool = True) -> None:
     with os.fdopen(handle, "wb") as file:
         file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
+        if durable:
+            file.flush()
+            os.fsync(file.fileno())
 
 
 def fsync_folder(folder: Path) -> None:
