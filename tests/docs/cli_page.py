@@ -16,6 +16,7 @@ HEAD = """\
 
 Unless its section shows a usage, a subcommand takes one optional `JOB`. That is a job's id, a unique prefix of an id, the path of a run directory, or a name, which stands for the newest job of that name. The default is your newest job, which the subcommand names on stderr if several jobs are live. zrun also [searches `./runs`](run-directory.md#finding-a-run).
 `DIR` is a checkpoint directory or its URL.
+A duration is written [as in a job file](job-yaml.md), such as `90s` or `'90 min'`. `--since` and `--older-than` refuse Slurm's forms, such as `14:30:00`.
 
 | Shared option | Meaning | Subcommands |
 |---|---|---|

@@ -10,9 +10,10 @@ import click
 
 from zrun.core.errors import UsageError
 from zrun.core.strings.formatting import format_timestamp
+from zrun.spec.field_types import units
+from zrun.spec.syntax.problem import Wrong
 
-_SPAN: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d|w)")
-_UNIT_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
+_DURATION_HINT: Final = "for example 90s, 15m, 2h30m or 7d"
 
 
 def complete_job(_ctx: click.Context, _parameter: click.Parameter, begun: str) -> list[str]:
@@ -55,11 +56,18 @@ def parse_label(text: str) -> tuple[str, str]:
 
 
 def parse_duration(text: str) -> float:
-    """`90s 15m 2h30m` -> seconds. Raises UsageError."""
-    parts = _SPAN.findall(text)
-    if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise UsageError(f"{text!r} is not a duration", "for example 90s, 15m, 2h30m or 7d")
-    return sum(float(number) * _UNIT_S[unit] for number, unit in parts)
+    """A duration as in a job file, but of any length -> seconds. Raises UsageError."""
+    try:
+        return units.unbounded_duration_s(text)
+    except Wrong as wrong:
+        raise UsageError(wrong.message, wrong.suggestion or _DURATION_HINT) from None
+
+
+def parse_age(text: str) -> float:
+    """As `parse_duration`, for how long ago something was. Slurm's forms would be ambiguous there."""
+    if units.is_slurm_duration(text):
+        raise UsageError(f"{text!r} could be a duration, a time of day or a date", f"give units, {_DURATION_HINT}")
+    return parse_duration(text)
 
 
 def parse_since(text: str, now: datetime) -> str:
@@ -68,7 +76,7 @@ def parse_since(text: str, now: datetime) -> str:
         moment = datetime.fromisoformat(text)
     except ValueError:
         try:
-            moment = now - timedelta(seconds=parse_duration(text))
+            moment = now - timedelta(seconds=parse_age(text))
         except (UsageError, OverflowError):
             raise UsageError(
                 f"{text!r} is neither a duration nor a time", "for example 10m or 2026-01-31T12:00:00Z"

@@ -267,6 +267,31 @@ def test_times_that_people_type_are_understood() -> None:
             options.parse_duration(nonsense)
 
 
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("90 min", 5400),
+        ("1h and 30m", 5400),
+        ("99999d", 99999 * 86400),
+        (f"{0.1 + 0.2}s", 0.1 + 0.2),
+        ("1s" * 9, 9),
+        ("\N{FULLWIDTH DIGIT NINE}m", 540),
+    ],
+)
+def test_options_take_the_durations_of_a_job_file_at_any_length(text: str, seconds: float) -> None:
+    assert options.parse_duration(text) == options.parse_age(text) == seconds
+
+
+@pytest.mark.parametrize(("text", "hours"), [("14:30:00", 14.5), ("1-00:00:00", 24), ("1-12", 36), ("12-01:30", 289.5)])
+def test_slurms_forms_are_a_time_limit_but_no_age(text: str, hours: float, capsys: pytest.CaptureFixture[str]) -> None:
+    assert options.parse_duration(text) == hours * 3600
+    for command in (["ls", "--since"], ["clean", "--older-than"], ["ckpt", "prune", ".", "--older-than"]):
+        assert main([*command, text]) == 2
+        assert "could be a duration, a time of day or a date" in capsys.readouterr().err
+    with pytest.raises(UsageError, match="neither a duration nor a time"):
+        options.parse_since(text, datetime(2026, 1, 2, tzinfo=UTC))
+
+
 def test_no_log_file_is_no_error(make_run: MakeRun, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     make_run("gpt2-0000aa", state="STOPPED")
     assert messages(capsys) == []

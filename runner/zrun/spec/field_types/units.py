@@ -59,8 +59,10 @@ _GROUPED: Final = re.compile(r"[1-9][0-9]{0,2}([,'\s])[0-9]{3}(?:\1[0-9]{3}){0,5
 """A number with separators between its thousands."""
 _PART: Final = re.compile(rf"({NUMBER})\s*([A-Za-zµ]*)")
 """A number and its unit."""
-_DURATION_PARTS: Final = re.compile(rf"(?>{NUMBER}\s*[A-Za-zµ]+,?\s*(?:and\s+)?){{1,8}}")
-"""A duration of up to eight such parts, as in `1h and 30m`."""
+_DURATION_PART: Final = re.compile(rf"({NUMBER}|\d+(?:\.\d+)?)\s*([A-Za-zµ]+)")
+"""Likewise, but with any number of digits, as in the `0.30000000000000004s` that a script has computed."""
+_DURATION_PARTS: Final = re.compile(rf"(?>{_DURATION_PART.pattern},?\s*(?:and\s+)?)+")
+"""A duration of several such parts, as in `1h and 30m`."""
 _STEP_UNIT: Final = re.compile(r"(?:step|iter|iteration|update)s?$", re.IGNORECASE)
 _SLURM: Final = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,6}):([0-9]{2}):([0-9]{2})")
 """[DAYS-]HOURS:MM:SS"""
@@ -88,17 +90,30 @@ def parse_integer(text: str, *, at_least: int = 0, at_most: int = LARGEST) -> in
 
 
 def duration_s(text: str) -> float:
+    """As `unbounded_duration_s`, but at most ten years, and rounded to microseconds."""
+    value = unbounded_duration_s(text)
+    if value > LONGEST_S:
+        raise Wrong(f"{quoted(text)} is longer than ten years")
+    return round(value, 6)
+
+
+def is_slurm_duration(text: str) -> bool:
+    """Whether the text has one of Slurm's forms, which look like a time of day or a date."""
+    return bool(_SLURM.fullmatch(text) or _SLURM_DAYS.fullmatch(text))
+
+
+def unbounded_duration_s(text: str) -> float:
     """`1h30m` or `90 min` -> 5400.0; Slurm's D-HH:MM:SS, HH:MM:SS, D-HH and D-HH:MM too."""
     if clock := _SLURM.fullmatch(text):
         return _clock_s(text, *clock.groups())
     if clock := _SLURM_DAYS.fullmatch(text):
         return _clock_s(text, *clock.groups(), None)  # this form has no seconds
 
-    parts = _PART.findall(text) if _DURATION_PARTS.fullmatch(text) else []  # pairs of number and unit
+    parts = _DURATION_PART.findall(text) if _DURATION_PARTS.fullmatch(text) else []  # pairs of number and unit
     if len(parts) == 1 and parts[0][1] == "M":
         raise Wrong(f"the M in {quoted(text)} could mean minutes, months or million", f"{parts[0][0]}m for minutes")
     if text == "0" or (parts and all(unit.lower() in _SECONDS_BY_NAME for _, unit in parts)):
-        return _bounded(text, sum((float(number) * _SECONDS_BY_NAME[unit.lower()] for number, unit in parts), 0.0))
+        return sum((float(number) * _SECONDS_BY_NAME[unit.lower()] for number, unit in parts), 0.0)
     raise _duration_error(text)
 
 
@@ -109,13 +124,7 @@ def _clock_s(text: str, *parts: str | None) -> float:
     for unit, value, limit in (("minutes", minutes, 60), ("seconds", seconds, 60), ("hours", hours, 24)):
         if value >= limit and (unit != "hours" or has_days):
             raise Wrong(f"{quoted(text)} has {value} {unit}", f"fewer than {limit}, for example 1-12:30:00")
-    return _bounded(text, days * 86400.0 + hours * 3600.0 + minutes * 60.0 + seconds)
-
-
-def _bounded(text: str, value: float) -> float:
-    if value > LONGEST_S:
-        raise Wrong(f"{quoted(text)} is longer than ten years")
-    return round(value, 6)
+    return days * 86400.0 + hours * 3600.0 + minutes * 60.0 + seconds
 
 
 def _duration_error(text: str) -> Wrong:

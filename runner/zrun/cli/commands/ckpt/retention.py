@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from zrun.cli.commands.ckpt.target import find_step, progress_bar, read_retention, resolve_directory, where_argument
-from zrun.cli.options import json_option, parse_duration
+from zrun.cli.options import json_option, parse_age
 from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
 from zrun.core.storage.path import StoragePath, parse_location
@@ -93,7 +93,7 @@ def prune(
     The last valid checkpoint is never deleted, nor is one that is pinned, is being read, or has files that zrun has not
     written. Unfinished saves and other leftover files are deleted by age.
     """
-    age_s = parse_duration(older_than)
+    age_s = parse_age(older_than)
     directory = resolve_directory(where, changes=not dry_run)
     decisions = pruning.plan_pruning(
         directory, scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged

@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 import click
 
-from zrun.cli.options import coordinator_option, json_option, parse_duration, parse_label
+from zrun.cli.options import coordinator_option, json_option, parse_age, parse_label
 from zrun.cli.output import console
 from zrun.client import unlisted_runs
 from zrun.client.disk_use import add_disk_use
@@ -80,7 +80,7 @@ def ls(
 
     wanted_labels = dict(parse_label(text) for text in labels)
     wanted_states = _parse_states(state) if state else set()
-    earliest_start = time.time() - parse_duration(since) if since else 0.0
+    earliest_start = time.time() - parse_age(since) if since else 0.0
     all_rows = _list_remote(address, earliest_start) if address else _list_local(earliest_start)
     # These are generators, so that only as many jobs are asked for their status as it takes to fill the list.
     labelled = (

@@ -11,7 +11,7 @@ import click
 
 from zrun.cli.housekeeping.only_copies import find_only_copies
 from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
-from zrun.cli.options import complete_job, json_option, parse_duration
+from zrun.cli.options import complete_job, json_option, parse_age
 from zrun.cli.output import console
 from zrun.client import registry, slurm_queue, slurm_record, unlisted_runs
 from zrun.client.lookup import find
@@ -66,7 +66,7 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
 
     Pinned checkpoints stay, as does everything outside the run directories.
     """
-    cutoff = time.time() - parse_duration(older_than)
+    cutoff = time.time() - parse_age(older_than)
     states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
     registered = _known_runs()
     old = [run for run in registered if _ended_at(run) <= cutoff and _state(run) in states]
