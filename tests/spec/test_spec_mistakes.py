@@ -1,5 +1,6 @@
 """Errors in job files are reported together, each with a location, excerpt and suggestion."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -213,6 +214,7 @@ def test_missing_fields_are_named(tmp_path: Path) -> None:
         ("- a\n", "1:1", "a list is not a job"),
         ("hello\n", "1:1", "'hello' is not a job"),
         (b"name: a\nrun: \xff.py\n", "2:6", "not UTF-8"),
+        (b"\xef\xbb\xbfname: \xff\n", "1:7", "not UTF-8"),
         (b"name: a\x00\n", "1:8", "a character that YAML does not allow"),
         ("name: a\nrun: b.py\n#" + "x" * (1 << 20), "3:1048559", "the file is larger than 1 MiB"),
     ],
@@ -221,6 +223,18 @@ def test_invalid_yaml_is_refused_with_its_position(tmp_path: Path, text: str | b
     first = mistakes(tmp_path, text)[0].splitlines()[0]
     assert first.startswith(f"{tmp_path}/job.yaml:{place}")
     assert message in first
+
+
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le"])
+@pytest.mark.parametrize("comment", ["", "# café\r\n"])
+def test_a_file_in_another_encoding_gets_the_cause_and_the_fix(tmp_path, comment, encoding, mark):
+    (tmp_path / "job.yaml").write_bytes(f"{mark}{GOOD}{comment}".encode(encoding))
+    with pytest.raises(SpecError) as caught:
+        load_job(tmp_path / "job.yaml")
+    (problem,) = caught.value.problems
+    assert "another encoding" in problem
+    assert re.search("save (it|the file) as UTF-8", f"{problem} {caught.value.hint}")
 
 
 def test_anchors_that_expand_hugely_are_refused(tmp_path: Path) -> None:

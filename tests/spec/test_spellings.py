@@ -63,7 +63,7 @@ def test_every_field_accepts_another_spelling_of_its_name_and_a_quoted_value(loa
         return str(value) if isinstance(value, int) else value
 
     job = load("")
-    assert load(dump_yaml(respell(JOB.show(job))), head="", encoding="utf-16") == job
+    assert load(dump_yaml(respell(JOB.show(job))), head="", encoding="utf-8-sig") == job
 
 
 def test_overrides_meet_the_file_in_any_spelling(load):

@@ -15,7 +15,8 @@ _HEAD: Final = """\
 
 These are the fields of a [job file](job-files.md). `--set restart.max_restarts=3` sets one on the command line.
 
-The file is YAML 1.2 of up to 1 MiB. zrun rejects duplicate or unknown fields, tabs, explicit tags and merge keys.
+The file is YAML 1.2 in UTF-8, of up to 1 MiB. zrun rejects duplicate or unknown fields, tabs,
+explicit tags and merge keys.
 
 | Kind of value | Accepted spellings | Rejected as ambiguous |
 |---|---|---|

@@ -4,7 +4,6 @@ The tree is normalized (spelling.py), overridden, resolved (resolve.py, run_tran
 field table.
 """
 
-import codecs
 import os.path
 import stat
 from collections.abc import Callable, Mapping, Sequence
@@ -159,14 +158,14 @@ def read_source(path: Path) -> Source:
         problem = Problem(Span(head, len(head.text), len(head.text)), "the file is larger than 1 MiB", "a job file")
         raise SpecError(f"{name}: too large", "", (problem.render(),))
 
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
     try:
-        return Source(name, data.decode(encoding).removeprefix("\ufeff"))
+        return Source(name, data.decode("utf-8-sig"))
     except UnicodeDecodeError as error:
-        before = data[: error.start].decode(encoding, "replace")
+        before = error.object[: error.start].decode()  # unlike `data`, the object has no byte order mark
         head = Source(name, before + "\N{REPLACEMENT CHARACTER}")
-        problem = Problem(Span(head, len(before), len(before) + 1), "not UTF-8", "text in UTF-8")
-        raise SpecError(f"{name}: not a text file", "", (problem.render(),)) from error
+        span = Span(head, len(before), len(before) + 1)
+        problem = Problem(span, "not UTF-8, but another encoding such as UTF-16 or Latin-1")
+        raise SpecError(f"{name}: not UTF-8", "save the file as UTF-8", (problem.render(),)) from error
 
 
 def _root(source: Source, problems: Problems) -> MappingNode | None:

@@ -57,7 +57,10 @@ def _events(source: Source) -> Iterator[Any]:
         raise BadYaml(_explain_error(source, error)) from error
     except ReaderError as error:
         span = Span(source, error.position, error.position + 1)
-        raise BadYaml(Problem(span, "a character that YAML does not allow", "printable text in UTF-8")) from error
+        # UTF-16 without a byte order mark ends here too, because its zero bytes are valid UTF-8.
+        hint = "remove it, or if the file has another encoding, such as UTF-16, save it as UTF-8"
+        problem = Problem(span, "a character that YAML does not allow", "printable text in UTF-8", hint)
+        raise BadYaml(problem) from error
     except Exception as error:
         # ruamel leaks internal exceptions on unusual input (OverflowError on "\U99999999"). Report them as invalid
         # YAML.
