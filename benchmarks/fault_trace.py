@@ -36,7 +36,6 @@ from zrun.decisions import events as e
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.membership.exclusion import can_replace
 from zrun.decisions.job.membership.node_faults import SPARE_CHECK_S, incident_under_check, spares_to_check
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.scheduling import node_check, running_check
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.spec.job import JobSpec, Placement, spec_to_dict
@@ -139,7 +138,7 @@ class ZrunJob:
         self.spec = JobSpec("trace", ["train.py"], nodes_min=nodes, nodes_max=nodes, nproc_per_node=8, placement=spares)
 
     def run(self, until):
-        self.send(e.Submitted(self.job.job, spec_to_dict(self.spec), "/run", policy=CURRENT_POLICY))
+        self.send(e.Submitted(self.job.job, spec_to_dict(self.spec), "/run"))
         self.fleet.advance(self.now)
         self.report_idle(self.fleet.names)
         while self.now < until and not self.job.has_ended:

@@ -26,7 +26,6 @@ from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.state import Incident
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.launch.supervisor import lost_nodes
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.report import Doing, Protection
@@ -188,7 +187,7 @@ class Days:
         """Return how long the watchdog waits for a collective in which all ranks have stalled."""
         machine = JobMachine(JobId("week-000000"))
         started_at = self._model.cold_s
-        machine.handle(events.Submitted(machine.job.job, spec_to_dict(_SPEC), "/run", policy=CURRENT_POLICY), 1, 0)
+        machine.handle(events.Submitted(machine.job.job, spec_to_dict(_SPEC), "/run"), 1, 0)
         machine.handle(events.NodeHeard("node", "boot", Doing.IDLE, 0, 0), 2, 0)
         machine.handle(events.AttemptStarted(1, 1, 0), 3, started_at)
         machine.handle(events.ProtectionReported(1, Protection(saver="zrun", loop="framework")), 4, started_at)

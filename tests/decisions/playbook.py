@@ -39,7 +39,6 @@ from zrun.decisions.events import (
 )
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.state import Job
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.spec.job import JobSpec, Restart, spec_to_dict
 from zrun.wire.report import Doing
 
@@ -195,7 +194,7 @@ def _optional_kind(kind: type[Any]) -> bool:
 
 
 def submitted(spec: JobSpec) -> Submitted:
-    return Submitted(JOB, spec_to_dict(spec), "/runs/gpt2-7f3a91", policy=CURRENT_POLICY)
+    return Submitted(JOB, spec_to_dict(spec), "/runs/gpt2-7f3a91")
 
 
 def heard(

@@ -28,7 +28,6 @@ from zrun.decisions.events import (
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.state import Job
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.transitions import (
     FINAL_STAGES,
     PUBLIC_STATE,
@@ -121,7 +120,7 @@ events = st.one_of(
     st.builds(Command, st.sampled_from(["stop", "stop_now", "preempt", "restart", "resume", "save", "dance"])),
     st.just(DurationOver()),
     st.just(CoordinatorStarted()),
-    st.just(CoordinatorStarted(CURRENT_POLICY)),
+    st.just(CoordinatorStarted()),
     st.just(Command("relaunched")),
     st.just(TimerFired()),
 )

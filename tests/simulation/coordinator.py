@@ -35,7 +35,6 @@ from zrun.decisions.job.membership.placement import Readiness
 from zrun.decisions.job.membership.silence import Silence
 from zrun.decisions.job.orders import send_desired_states
 from zrun.decisions.job.state import Job
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.transitions import LEAVING, TRAINING
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import JobOrder
@@ -85,7 +84,7 @@ class Coordinator:
         self.backlog: list[Callable[[], None]] | None = None
         """What waits while it is stalled."""
         self.start()
-        self.emit(Submitted(JOB, spec_to_dict(spec), "/run", policy=CURRENT_POLICY))
+        self.emit(Submitted(JOB, spec_to_dict(spec), "/run"))
 
     @property
     def job(self) -> Job:
@@ -108,7 +107,7 @@ class Coordinator:
         self.up = True
         life = self.restarts
         if self.journal:
-            self.emit(CoordinatorStarted(CURRENT_POLICY))
+            self.emit(CoordinatorStarted())
         if request is not None:
             for command in launch_commands(self.job, request, changed=False, just_finished=False):
                 self.emit(command)

@@ -30,7 +30,6 @@ from zrun.core.errors import NotFoundError
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.formatting import format_timestamp
 from zrun.decisions.events import Submitted
-from zrun.decisions.policy import CURRENT_POLICY
 
 
 class ArchivedRun:
@@ -104,7 +103,7 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
 def _submission_entry(job: str, folder: RunFolder) -> Entry:
     """Build the first journal entry for a run that has none, because it still waits for its first Slurm allocation."""
     _, spec_json = read_spec(folder)
-    submitted = Submitted(job, spec_json, str(folder.root), policy=CURRENT_POLICY)
+    submitted = Submitted(job, spec_json, str(folder.root))
     return Entry(
         n=1, job=job, at=0.0, wall_timestamp=format_timestamp(folder.spec_json.stat().st_mtime), event=submitted
     )

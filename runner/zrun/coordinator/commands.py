@@ -21,7 +21,6 @@ from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.secret_references import hide_variables
 from zrun.decisions.events import Command, Submitted
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.secret_values import hide_secrets, select_secrets
 
@@ -129,8 +128,8 @@ class Commands:
 
 def submit_job(cluster: Cluster, submitted: Submitted) -> int:
     """Journal a submission, run the scheduler and return the event number."""
-    # The event records whether the job shares its nodes with others, and which version of the rules decides for it.
-    event = msgspec.structs.replace(submitted, shared=cluster.scheduler.is_multi_job, policy=CURRENT_POLICY)
+    # The event records whether the job shares its nodes with others.
+    event = msgspec.structs.replace(submitted, shared=cluster.scheduler.is_multi_job)
     event_number = cluster.emit(submitted.job, event)
     cluster.schedule()
     return event_number

@@ -8,7 +8,6 @@ Start with job/machine.py.
     events.py         that machine's inputs, which are journaled
     actions.py        its outputs
     transitions.py    its stages, and the allowed moves between them
-    policy.py         the versions of its rules, which let an old journal replay unchanged
     hang/             finds hangs and stragglers in the ranks' heartbeats
     slowness/         finds slowdowns, long waits for data and slow saves
     root_cause/       tells the failure that ended an attempt from those that followed

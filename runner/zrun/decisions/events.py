@@ -15,7 +15,6 @@ from typing import Any
 import msgspec
 
 from zrun.decisions.hang.stall import Stall
-from zrun.decisions.policy import Policy
 from zrun.wire.blocks import NO_BLOCKS, BlockStatus
 from zrun.wire.findings import Finding
 from zrun.wire.metrics import BadLoss
@@ -37,8 +36,6 @@ class Submitted(_Event, frozen=True, tag="Submitted"):
     """It was launched with `--fresh`, and so ignores existing checkpoints."""
     shared: bool = False
     """The cluster serves several jobs, so this one can start on another node if the first does not respond."""
-    policy: Policy = Policy.V1
-    """The decision rules of the coordinator that accepted the job."""
 
 
 class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
@@ -312,7 +309,7 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The job has no Session, and a suspect stalls in the script's own code: not in a collective or on a device."""
 
     stall: Stall | None = None
-    """The facts from which the deadline follows. A proof may have none, and no event before policy V10 has any."""
+    """The facts from which the deadline follows. A proof may have none."""
 
     # Further places for the report
     sides: list[int] = []
@@ -385,8 +382,8 @@ class DurationOver(_Event, frozen=True, tag="DurationOver"):
 class CoordinatorStarted(_Event, frozen=True, tag="CoordinatorStarted"):
     """A coordinator started on this journal. No node is declared lost until it has had time to reconnect."""
 
-    policy: Policy = Policy.V1
-    """The decision rules that apply to every job from this event on."""
+    release: str = ""
+    """Its release, which has written the events from here on."""
 
 
 class Waits(_Event, frozen=True, tag="Waits"):

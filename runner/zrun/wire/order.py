@@ -98,8 +98,8 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """The latest attempt that the user has requested, or 0 if unknown. All later ones are automatic restarts."""
     late_error: tuple[int, int] | None = None
     """An attempt and a step. If the script has saved its weights there, this attempt must not start over."""
-    restart_requested: bool | None = None
-    """The job asks for restarts after the fault that has led to this attempt. None before V11 of the decisions."""
+    restart_requested: bool = False
+    """The job asks for restarts after the fault that has led to this attempt."""
 
     @property
     def has_uneven_nodes(self) -> bool:

@@ -16,7 +16,6 @@ from zrun.coordinator.jobs.saved_state import schema_hash
 from zrun.coordinator.journal.log import Journal, JournalError, Listener
 from zrun.coordinator.recovery import rebuild
 from zrun.decisions.events import CoordinatorStarted, NodeStruck
-from zrun.decisions.policy import CURRENT_POLICY
 
 FIRST, LAST = (f"n = (SELECT {end}(n) FROM events WHERE job = 'bad-0001')" for end in ("min", "max"))
 
@@ -73,8 +72,8 @@ def test_damage_that_no_job_depends_on_costs_nothing(sim, statement):
     assert [job.state for job in cluster.jobs.values()] == [job.state for job in sim.cluster.jobs.values()]
 
 
-def test_a_newer_policy_is_not_taken_for_damage(sim):
-    sim.journal.append(None, 9.0, CoordinatorStarted(CURRENT_POLICY + 1))
+def test_a_newer_release_is_not_taken_for_damage(sim):
+    sim.journal.append(None, 9.0, CoordinatorStarted("99.0.0"))
     with pytest.raises(JournalError, match="newer zrun"):
         restart(sim)
 

@@ -18,7 +18,7 @@ from zrun.wire.report import Doing
 EVENTS = [
     Submitted("a-1234", {"name": "a", "run": ["x.py"]}, "/runs/a-1234"),
     NodeHeard("n1", "b1", Doing.RUNNING, 1, 1, leaving_in_s=1.5),
-    RankEnded("n1", 1, [{"rank": 0, "kind": "raised", "at": 1.25}]),
+    RankEnded("n1", 1, [{"rank": 0, "kind": "raised", "code": "raised", "at": 1.25}]),
     ProgressVerified(1, 7),
     Command("stop", options={"why": ["x", None, 3]}),
 ]

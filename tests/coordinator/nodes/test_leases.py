@@ -10,7 +10,6 @@ from tests.support.coordinator.world import World
 from zrun.coordinator.api.agents import handle_frame, register_connection, unregister_connection
 from zrun.coordinator.nodes import death_probe
 from zrun.decisions.events import Command, CoordinatorStarted
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.spec.job import Restart, Torchrun
 from zrun.wire.frames import encode
 from zrun.wire.report import Doing, Hello, JobReport, NodeReport, Vitals
@@ -155,7 +154,7 @@ def test_a_node_that_joins_a_cluster_shortens_no_lease(pair, port):
 
 
 def test_a_new_launch_is_offered_the_nodes_that_replace_those_of_the_last(command):
-    command.cluster.emit(None, CoordinatorStarted(CURRENT_POLICY))
+    command.cluster.emit(None, CoordinatorStarted())
     command.cluster.emit(command.job.id, Command("relaunched"))
     for node in ("n3", "n4"):
         command.join(node)

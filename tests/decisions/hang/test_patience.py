@@ -137,45 +137,6 @@ def test_a_stall_in_the_scripts_own_code_gets_ten_minutes_unless_the_job_says_ot
     assert_ended_after(play, patience)
 
 
-def test_the_announced_wait_ends_at_a_shorter_timeout_of_the_ranks_that_wait():
-    play = running()
-    play.given(stall(own_code=True, timeout_s=100.0, collective="all_reduce #7", blind_s=4.0))
-    assert "waiting 96 s " in play.job.reason
-
-
-@pytest.mark.parametrize(("own_code", "patience"), [(True, NCCL_TIMEOUT_S), (False, PATIENCE_S)])
-def test_the_patience_follows_the_newest_evidence_of_where_the_stall_is(own_code, patience):
-    play = running()
-    play.given(stall(own_code=not own_code, snapshot_step=60), After(1.0), stall(own_code=own_code, snapshot_step=60))
-    assert_ended_after(play, patience)
-
-
-def test_each_burst_of_work_restarts_the_automatic_patience():
-    play = running()
-    for _ in range(10):
-        play.given(stall(snapshot_step=60), After(25.0), stall(busy=True), After(3.0))
-    play.given(stall(snapshot_step=60))
-    assert_ended_after(play, PATIENCE_S)
-
-
-@pytest.mark.parametrize(
-    ("spec", "line", "step", "patience"),
-    [
-        (None, "train.py:7", 500, 900),
-        (None, "train.py:9", 61, 30),
-        (None, None, 61, 900),
-        (None, None, 500, 30),
-        (PATIENT, "train.py:7", 61, 30),
-    ],
-)
-def test_a_second_stall_at_the_same_place_gets_the_collective_timeout(spec, line, step, patience):
-    play = running(spec)
-    play.given(stall(where="train.py:7"), After(1.1 * PATIENCE_S), heard("a", "running", 1, collected=1))
-    play.given(heard("a", "idle", 1, collected=1, step=60), heard("a", "running", 2, step=60))
-    play.given(stall(2, step=step), stall(2, step=step, where=line))
-    assert_ended_after(play, patience)
-
-
 @pytest.mark.parametrize(("on_hang", "stage"), [("restart", Stage.SETTLING), ("notify", Stage.RUNNING)])
 def test_the_collective_timeout_ends_even_a_working_suspect(on_hang, stage):
     play = running(spec_of(watchdog=Watchdog(on_hang=on_hang)))

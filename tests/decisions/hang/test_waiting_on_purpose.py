@@ -6,6 +6,8 @@ from tests.decisions.playbook import After, running, suspects
 from tests.support.decisions.hangs import Watch, inside, row
 
 from zrun.decisions.hang.collective_timeout import DEFAULT_S
+from zrun.decisions.hang.stall import Stall
+from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.transitions import Stage
 from zrun.spec.job import Watchdog
 from zrun.wire.report import Wait
@@ -40,7 +42,9 @@ def test_an_explicit_patience_applies_to_a_server_too():
 
 def test_the_wait_ends_at_the_collective_timeout():
     play = running()
-    play.given(suspects(1), After(5.0), replace(suspects(1, busy=True), on_purpose=True), After(DEFAULT_S - 1.0))
+    play.given(suspects(1), After(5.0))
+    stall = Stall(Activity.WAITING, began_at=play.now - 5.0, idle_since=play.now, patience_from=play.now)
+    play.given(replace(suspects(1, busy=True), on_purpose=True, stall=stall), After(DEFAULT_S - 1.0))
     assert play.job.stage is Stage.RUNNING
     assert "wait on purpose" in play.job.reason
     play.given(After(2.0))

@@ -1,30 +1,29 @@
-"""What the watchdog owes to any job, checked on generated ones against the bare launcher and the rules of 0.9.0."""
+"""What the watchdog owes to any job, checked on generated ones against the bare launcher and the waits of 0.9.0."""
 
 import itertools
+import json
+import math
 from collections import Counter
-from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from tests.support.decisions.whole_jobs import MINUTE, NEVER, Player, finishes_bare, generate
 
-from zrun.coordinator import commands
-from zrun.coordinator.cluster import startup
 from zrun.core.states import JobState
-from zrun.decisions.policy import Policy
+from zrun.decisions.hang import deadline
+from zrun.decisions.job.incidents import diagnosis
 
 BLOCKS = [range(first, first + 20) for first in range(0, 100, 20)]
 TOLERANCE_S = 12.0
 """Reports time a stall, and a suspension only to within 3.5 s. An earlier pause counts three times."""
+FIRST_HANGS = json.loads(Path(__file__).with_name("first_hangs.json").read_text())
+"""By seed, what `until_first_hang` gave under 0.9.0, without the suspensions, after which that release ended a stall."""
 
 
-def play(script, folder, *, as_in_0_9=False):
-    folder = folder / ("old" if as_in_0_9 else "new") / "toy-0001"
+def play(script, folder):
+    folder = folder / "toy-0001"
     folder.mkdir(parents=True)
-    with pytest.MonkeyPatch.context() as patches:
-        if as_in_0_9:
-            patches.setattr(commands, "CURRENT_POLICY", Policy.V10)
-            patches.setattr(startup, "CURRENT_POLICY", Policy.V10)
-        return Player(script, folder, as_in_0_9=as_in_0_9).play()
+    return Player(script, folder).play()
 
 
 def a_healthy_job_finishes_without_a_proof(script, outcome):
@@ -63,15 +62,13 @@ def until_first_hang(outcome):
     return ends, None
 
 
-def the_first_hang_lasts_no_longer_than_in_0_9(script, outcome, folder):
+def the_first_hang_lasts_no_longer_than_in_0_9(seed, outcome):
     ends, hang = until_first_hang(outcome)
-    if hang is None or hang.stall.beside_save:
+    old_hang = FIRST_HANGS.get(str(seed))
+    if hang is None or hang.stall.beside_save or old_hang is None:
         return True
-    # 0.9.0 ended a stall as soon as a suspension was over, so its job runs without any.
-    stalls = tuple(replace(stall, suspended_s=0.0) for stall in script.stalls)
-    old_ends, old_hang = until_first_hang(play(replace(script, stalls=stalls), folder, as_in_0_9=True))
     # In both releases, a pause that the job has survived lengthens the wait. So the two must have survived the same.
-    return old_hang is None or ends != old_ends or hang.lasted_s <= old_hang.lasted_s + TOLERANCE_S
+    return ends != old_hang["ends"] or hang.lasted_s <= old_hang["lasted_s"] + TOLERANCE_S
 
 
 @pytest.mark.parametrize("seeds", BLOCKS, ids=lambda seeds: f"from-{seeds.start}")
@@ -80,14 +77,19 @@ def test_generated_jobs(seeds, tmp_path, pytestconfig):
         script = generate(seed)
         outcome = play(script, tmp_path / str(seed))
         assert [holds.__name__ for holds in PROPERTIES if not holds(script, outcome)] == [], seed
-        assert the_first_hang_lasts_no_longer_than_in_0_9(script, outcome, tmp_path / str(seed)), seed
+        assert the_first_hang_lasts_no_longer_than_in_0_9(seed, outcome), seed
 
 
-def test_the_rules_of_0_9_break_each_property_on_these_jobs(tmp_path):
+def test_each_property_breaks_on_these_jobs_if_earlier_stalls_are_forgotten(tmp_path, monkeypatch):
+    monkeypatch.setattr(deadline, "ended_without_proof", lambda _job: [])
+    monkeypatch.setattr(deadline, "wait_at_place_s", lambda *_: 0.0)
+    monkeypatch.setattr(deadline, "wait_after_pauses_s", lambda *_: 0.0)
+    monkeypatch.setattr(deadline, "wait_for_same_deadlock_s", lambda *_: math.inf)
+    monkeypatch.setattr(diagnosis, "_recognize_same_hang", lambda _job, _incident, verdict: verdict)
     unbroken = set(PROPERTIES)
     for seed in itertools.chain(*BLOCKS):
         script = generate(seed)
-        outcome = play(script, tmp_path / str(seed), as_in_0_9=True)
+        outcome = play(script, tmp_path / str(seed))
         unbroken = {holds for holds in unbroken if holds(script, outcome)}
         if not unbroken:
             break

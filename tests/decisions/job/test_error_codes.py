@@ -21,6 +21,7 @@ from zrun.decisions.views.cache import attempt_summary
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.incidents import no_wall_clock
 from zrun.decisions.views.status import verdict_view
+from zrun.migrations.events import upgrade_event
 from zrun.watch.errors.report import describe
 
 ASSERT = "CUDA error: device-side assert triggered\nCUDA kernel errors might be asynchronously reported"
@@ -127,10 +128,10 @@ def test_the_code_decides_and_the_wording_does_not():
     assert find_root_cause([reported(CheckpointError("?", code=ErrorCode.DISK_FULL))]).fault == "disk"
 
 
-def test_an_agent_without_error_codes_is_still_understood():
+def test_a_journal_without_error_codes_is_still_understood():
     failure = reported(CheckpointError("/c holds checkpoints of another run")).to_dict()
     del failure["code"]
-    play = running().given(RankEnded("a", 1, [failure]), heard("a", "failed", 1), heard("a", "idle", 1))
+    play = running().given(upgrade_event(RankEnded("a", 1, [failure])), heard("a", "failed", 1), heard("a", "idle", 1))
     assert play.done().state == "FAILED"
 
 

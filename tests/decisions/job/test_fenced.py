@@ -10,7 +10,6 @@ from zrun.cli.output.verdict_warnings import describe_lost_work
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.actions import SendDesiredState, StrikeNode
 from zrun.decisions.events import Command, CoordinatorStarted, Submitted
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.views.cache import attempt_summary
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import verdict_view
@@ -46,7 +45,7 @@ def test_a_node_that_is_still_in_the_allocation_can_rejoin() -> None:
 def test_a_new_launch_continues_an_interrupted_job_that_allows_no_restarts(restart, adopted, attempts) -> None:
     spec = replace(spec_of(1), restart=Restart(**restart))
     play = Playbook(spec).given(submitted(spec), heard("a"), heard("a", "running", 1))
-    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched", who="launch"))
+    play.given(CoordinatorStarted(), Command("relaunched", who="launch"))
     if adopted:  # its ranks had survived, so their later loss is an ordinary fault
         play.given(heard("a", "running", 1))
     play.given(heard("a", boot="a2"), After(5))
@@ -58,7 +57,7 @@ def test_a_new_launch_continues_an_interrupted_job_that_allows_no_restarts(resta
 )
 def test_lost_steps_are_unknown_and_no_node_is_blamed_if_nothing_saw_the_attempt_end(adopted, lost, shown) -> None:
     play = Playbook(spec_of(1)).given(submitted(spec_of(1)), heard("a"), heard("a", "running", 1), started(1))
-    play.given(verified(1, 1), CoordinatorStarted(CURRENT_POLICY), Command("relaunched", who="launch"))
+    play.given(verified(1, 1), CoordinatorStarted(), Command("relaunched", who="launch"))
     if adopted:
         play.given(heard("a", "running", 1), verified(1, 25))
     play.given(heard("a", boot="a2"), After(5), heard("a", "running", 2, boot="a2"), started(2, resumed=20))
@@ -102,7 +101,7 @@ def test_the_start_lease_ends_with_the_nodes_first_report_and_the_job_then_stays
 def test_a_requeued_job_with_a_range_gathers_its_nodes_before_it_starts(event, nodes):
     spec = replace(spec_of(2), nodes_min=1)
     play = Playbook(spec).given(submitted(spec), heard("a"), heard("b"), *(heard(node, "running", 1) for node in "ab"))
-    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"), heard("b", boot="b2"))
+    play.given(CoordinatorStarted(), Command("relaunched"), Command("fenced"), heard("b", boot="b2"))
     assert play.job.attempt == 1
     assert play.given(event).job.latest_attempt.nodes == nodes
 
@@ -110,7 +109,7 @@ def test_a_requeued_job_with_a_range_gathers_its_nodes_before_it_starts(event, n
 def test_after_a_requeue_a_node_that_may_have_been_healthy_is_not_called_lost():
     spec = spec_of(2)
     play = Playbook(spec).given(submitted(spec), heard("a"), heard("b"), *(heard(node, "running", 1) for node in "ab"))
-    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"))
+    play.given(CoordinatorStarted(), Command("relaunched"), Command("fenced"))
     play.given(heard("b", boot="b2"), heard("c"))
     assert play.job.attempt == 2
     assert play.job.incidents[0].headline == "the attempt on a, b was lost together with its coordinator"
@@ -121,6 +120,6 @@ def test_after_a_requeue_a_node_that_may_have_been_healthy_is_not_called_lost():
 def test_the_lost_work_of_an_attempt_whose_end_nobody_saw_is_a_lower_bound():
     spec = spec_of(1)
     play = Playbook(spec).given(submitted(spec), heard("a"), heard("a", "running", 1), started(1), verified(1, 87))
-    play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched"), Command("fenced"), heard("b"))
+    play.given(CoordinatorStarted(), Command("relaunched"), Command("fenced"), heard("b"))
     attempts = decode_status(verdict_view(play.job))["attempts"]
     assert describe_lost_work(attempts, attempts[1:]).endswith("the job had reached at least step 87")

@@ -6,7 +6,6 @@ from tests.decisions.playbook import After, Playbook, committed, heard, running,
 
 from zrun.core.states import JobState
 from zrun.decisions.events import CoordinatorStarted, LeasesExtended, NodeGone
-from zrun.decisions.policy import Policy
 from zrun.spec.job import Restart
 
 DEFAULT_S = Restart().lease_s
@@ -27,7 +26,7 @@ def test_by_default_a_disconnected_node_is_lost_only_after_a_minute() -> None:
 def test_a_node_is_not_lost_until_the_extension_of_its_lease_ends(how: str) -> None:
     play = running(spec_of(2), nodes="ab").given(LeasesExtended(1, ["b"]))
     if how == "coordinator restarted":
-        play.given(CoordinatorStarted(Policy.V3), heard("a", "running", 1))
+        play.given(CoordinatorStarted(), heard("a", "running", 1))
     else:
         play.given(silent("b") if how == "silent" else gone(play, "b"))
     job = play.given(After(3600)).job
@@ -42,11 +41,10 @@ def test_a_node_that_returns_during_the_extension_costs_nothing() -> None:
     assert (job.state, job.incidents) == (JobState.RUNNING, [])
 
 
-@pytest.mark.parametrize(("policy", "state"), [(Policy.V2, JobState.STARTING), (Policy.V3, JobState.FAILED)])
-def test_max_restarts_of_zero_covers_a_lost_node_except_in_old_journals(policy: Policy, state: JobState) -> None:
+def test_max_restarts_of_zero_covers_a_lost_node() -> None:
     play = Playbook(spec_of(restart=NEVER))
-    play.given(structs.replace(submitted(play.spec), policy=policy), heard("a"), heard("a", "running", 1), started(1))
-    assert play.given(heard("a", boot="another"), After(2)).done().state is state
+    play.given(submitted(play.spec), heard("a"), heard("a", "running", 1), started(1))
+    assert play.given(heard("a", boot="another"), After(2)).done().state is JobState.FAILED
 
 
 def test_with_max_restarts_of_zero_a_leaving_node_preempts_the_job() -> None:

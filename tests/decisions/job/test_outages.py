@@ -2,7 +2,6 @@
 
 from itertools import pairwise
 
-import msgspec
 import pytest
 from tests.decisions.playbook import (
     After,
@@ -27,7 +26,6 @@ from zrun.core.states import FaultClass, JobState
 from zrun.decisions.actions import RecordNodeFault, StrikeNode
 from zrun.decisions.events import CoordinatorStarted
 from zrun.decisions.job.start import BACKOFF
-from zrun.decisions.policy import CURRENT_POLICY, Policy
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.status import restarts_view, verdict_view
 from zrun.spec.job import Backoff, Placement, Restart, Rule, spec_from_dict, spec_to_dict
@@ -234,7 +232,7 @@ def test_a_restart_ends_the_delay():
 def test_the_wait_outlives_the_coordinator():
     play = running()
     suffer(play, EIO, for_s=1000)
-    play.given(CoordinatorStarted(CURRENT_POLICY))
+    play.given(CoordinatorStarted())
     suffer(play, EIO, for_s=7200)
     assert 1800 < play.done().ended_at < 1900
 
@@ -260,13 +258,6 @@ def test_the_error_of_an_outage_outranks_the_lost_peer_that_it_resembles():
     peer = raised(0, "RuntimeError", message="Connection closed by peer")
     incident = fails(running(), 1, peer, refused, step=60).done().incidents[0]
     assert (incident.fault, incident.verdict.rank) == (FaultClass.OUTAGE, 1)
-
-
-def test_an_older_policy_decides_as_it_did():
-    play = Playbook()
-    play.given(msgspec.structs.replace(submitted(play.spec), policy=Policy.V5), heard("a"))
-    suffer(goes_on(play, 1), IN_SAMPLE, for_s=15)
-    assert [incident.fault for incident in play.done().incidents] == ["crash", "poison"]
 
 
 def test_older_releases_can_read_a_job_that_leaves_the_field_alone():

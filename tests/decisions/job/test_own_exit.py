@@ -4,11 +4,10 @@ import json
 
 import pytest
 from msgspec.structs import replace
-from tests.decisions.playbook import Playbook, fails, goes_on, heard, killed, raised, running, submitted
+from tests.decisions.playbook import fails, killed, raised, running
 
 from zrun.cli.output.verdict import command_exit_status, format_verdict
 from zrun.core.diagnosis.failure import Failure, FailureKind
-from zrun.decisions.policy import Policy
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import job_view
 from zrun.spec.job import JobSpec, Restart, Rule, Torchrun
@@ -47,8 +46,3 @@ def test_the_status_is_passed_on_and_no_view_calls_it_a_crash(spec):
 def test_anything_else_is_restarted(spec, failure):
     play = fails(running(spec), 1, failure, step=20)
     assert (play.job.attempt, play.job.incidents[0].fault) == (2, "crash")
-
-
-def test_the_journal_of_an_earlier_release_keeps_its_restart():
-    play = Playbook(COMMAND).given(replace(submitted(COMMAND), policy=Policy.V5), heard("a"))
-    assert fails(goes_on(play, 1), 1, EXIT, step=20).job.attempt == 2

@@ -22,7 +22,6 @@ from tests.support.decisions.snapshots import HELD, WRITTEN
 from zrun.cli.output.verdict import format_verdict
 from zrun.core.states import JobState
 from zrun.decisions.events import AttemptStarted, CoordinatorStarted, ProtectionReported, RiskReported
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import verdict_view
@@ -118,7 +117,7 @@ def test_a_write_that_cannot_finish_is_reported_and_the_job_still_fails(events, 
     [
         [asks("stop"), After(600)],
         [gone("a"), After(5), heard("a", "idle", 1, snapshot=HELD), After(600)],
-        [CoordinatorStarted(CURRENT_POLICY), After(5), heard("a", "idle", 1, snapshot=HELD), After(600)],
+        [CoordinatorStarted(), After(5), heard("a", "idle", 1, snapshot=HELD), After(600)],
     ],
 )
 def test_the_write_outlasts_a_plain_stop_a_reconnect_and_a_new_coordinator(events):
@@ -149,7 +148,7 @@ def test_an_immediate_stop_and_a_preemption_that_is_out_of_time_do_not_wait(even
 
 
 def test_a_new_launch_trains_instead_of_completing_the_end():
-    play = failing().given(asks("preempt", 5.0), CoordinatorStarted(CURRENT_POLICY), asks("relaunched"))
+    play = failing().given(asks("preempt", 5.0), CoordinatorStarted(), asks("relaunched"))
     play.given(heard("a", boot="a2"), After(60))
     assert (play.job.stage, play.job.attempt, play.job.gone_by) == (Stage.STARTING, 2, None)
 

@@ -9,7 +9,6 @@ from zrun.decisions.actions import StrikeNode
 from zrun.decisions.events import Command, CoordinatorStarted
 from zrun.decisions.job.membership.leases import Absence, mark_replaced
 from zrun.decisions.job.membership.nodes import occupied_nodes, unusable_nodes
-from zrun.decisions.policy import CURRENT_POLICY, Policy
 from zrun.spec.job import Torchrun, spec_to_dict
 
 LEASE_S = 60.0
@@ -19,10 +18,10 @@ def command_on(host, nodes=1):
     return replace(spec_of(nodes, LEASE_S), torchrun=Torchrun(host=host, address=host))
 
 
-def relaunched(spec, nodes="a", policy=CURRENT_POLICY):
-    play = Playbook(spec).given(replace(submitted(spec), policy=policy), *map(heard, nodes))
+def relaunched(spec, nodes="a"):
+    play = Playbook(spec).given(submitted(spec), *map(heard, nodes))
     play.given(*(heard(node, "running", 1) for node in nodes), started(1))
-    return play.given(CoordinatorStarted(policy), Command("relaunched", who="launch"))
+    return play.given(CoordinatorStarted(), Command("relaunched", who="launch"))
 
 
 def test_a_new_node_trains_once_the_time_for_reconnecting_is_over():
@@ -35,17 +34,10 @@ def test_a_new_node_trains_once_the_time_for_reconnecting_is_over():
 
 def test_a_node_that_was_given_up_takes_no_place_in_the_next_launch():
     play = relaunched(spec_of(1, LEASE_S)).given(heard("b"), After(11), heard("b", "running", 2), started(2))
-    job = play.given(CoordinatorStarted(CURRENT_POLICY), Command("relaunched", who="launch")).job
+    job = play.given(CoordinatorStarted(), Command("relaunched", who="launch")).job
     assert occupied_nodes(job).keys() == {"a", "b"}
     assert unusable_nodes(job, occupied_nodes(job)) == {"a"}
     assert play.given(heard("c"), After(11)).done().latest_attempt.nodes == ("c",)
-
-
-def test_the_journal_of_an_earlier_release_still_waits_until_it_is_upgraded():
-    play = relaunched(spec_of(1, LEASE_S), policy=Policy.V9).given(heard("b"), After(3600))
-    assert play.job.attempt == 1
-    assert play.given(CoordinatorStarted(CURRENT_POLICY), heard("b"), After(9)).job.attempt == 1
-    assert play.given(After(2)).done().attempt == 2
 
 
 def test_ranks_that_have_survived_train_on_beside_a_new_node():
@@ -53,7 +45,7 @@ def test_ranks_that_have_survived_train_on_beside_a_new_node():
     assert (play.job.attempt, play.job.state, play.job.incidents) == (1, JobState.RUNNING, [])
 
     # Within the launch, a coordinator's restart gives up no node.
-    play.given(CoordinatorStarted(CURRENT_POLICY), heard("b"), After(3600))
+    play.given(CoordinatorStarted(), heard("b"), After(3600))
     assert (play.done().attempt, play.job.incidents) == (1, [])
 
 

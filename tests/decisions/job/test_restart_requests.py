@@ -18,7 +18,6 @@ from tests.decisions.playbook import (
 
 from zrun.decisions.events import ProtectionReported, RiskReported
 from zrun.decisions.job.recovery.appends import reason_not_to_repeat
-from zrun.decisions.policy import Policy
 from zrun.spec.job import spec_from_dict, spec_to_dict
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
@@ -30,7 +29,7 @@ ROWS = ("/out/rows.csv",)
 
 @pytest.fixture
 def launch(tmp_path):
-    def launch(restart, policy=Policy.V11):
+    def launch(restart):
         path = tmp_path / "job.yaml"
         path.write_text(f"name: a\nrun: train.py\nrestart: {restart}")
         spec = load_job(path)
@@ -39,7 +38,7 @@ def launch(tmp_path):
         assert load_job(path).restart == spec.restart
 
         play = Playbook(spec_of(restart=spec.restart))
-        return play.given(structs.replace(submitted(play.spec), policy=policy), heard("a"), heard("a", "running", 1))
+        return play.given(submitted(play.spec), heard("a"), heard("a", "running", 1))
 
     return launch
 
@@ -78,15 +77,20 @@ def yields_on_late_error(play):
 
 
 def yields_on_another_loss(play):
-    plan = plan_after_late_error(play)
-    return play.spec.restart.is_requested if plan.restart_requested is None else plan.restart_requested
+    return plan_after_late_error(play).restart_requested
 
 
-FORMERLY_BY_POLICY = [yields_on_appends, yields_on_first_step_bug, yields_on_different_paths]
-FORMERLY_BY_LIMITS = [yields_on_outside_ranks, yields_on_late_error, yields_on_another_loss]
+PROTECTIONS = [
+    yields_on_appends,
+    yields_on_first_step_bug,
+    yields_on_different_paths,
+    yields_on_outside_ranks,
+    yields_on_late_error,
+    yields_on_another_loss,
+]
 
 
-@pytest.mark.parametrize("yields", FORMERLY_BY_POLICY + FORMERLY_BY_LIMITS)
+@pytest.mark.parametrize("yields", PROTECTIONS)
 @pytest.mark.parametrize(
     ("restart", "asks"),
     [
@@ -109,12 +113,6 @@ FORMERLY_BY_LIMITS = [yields_on_outside_ranks, yields_on_late_error, yields_on_a
 def test_only_a_setting_for_this_fault_lifts_a_protection(launch, yields, restart, asks):
     fault = "hang" if yields is yields_on_different_paths else "crash"
     assert yields(launch(restart.replace("CLASS", fault))) == asks
-
-
-@pytest.mark.parametrize("yields", FORMERLY_BY_POLICY + FORMERLY_BY_LIMITS)
-def test_an_older_journal_replays_as_before(launch, yields):
-    assert yields(launch("{budgets: {oom: 1}}", Policy.V10))
-    assert yields(launch("{args: --resume}", Policy.V10)) == (yields in FORMERLY_BY_POLICY)
 
 
 @pytest.mark.parametrize("has_save", [False, True])

@@ -19,7 +19,6 @@ from tests.decisions.playbook import (
 )
 
 from zrun.decisions.events import ScriptSaved
-from zrun.decisions.policy import Policy
 from zrun.decisions.views.goodput import time_by_cause
 from zrun.render.slurm_allocation import check_time, derive_directives
 from zrun.spec.job import Preempt
@@ -55,12 +54,6 @@ def final_reason(play):
 @pytest.mark.parametrize(("due_in_s", "hold_s"), [(-30, 300), (10, 300), (230, 300), (290, 0), (800, 0)])
 def test_the_default_grace_waits_for_a_save_that_is_due_within_minutes(interval_s, due_in_s, hold_s):
     assert ending(warned(interval_s, interval_s - due_in_s)).hold_s == hold_s
-
-
-def test_an_older_journal_replays_without_that_wait():
-    play = running().given(saved(500, HOUR), After(HOUR - 10))
-    play.job.policy = Policy.V8
-    assert ending(play.given(asks("preempt"))).hold_s == 0
 
 
 @pytest.mark.parametrize("interval_s", INTERVALS)

@@ -1,12 +1,10 @@
 """A script that loads for so long that it counts as started is still not retried for an error in its imports."""
 
 import pytest
-from msgspec.structs import replace
 from tests.decisions.playbook import Playbook, fails, heard, raised, submitted
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.decisions.events import AttemptStarted
-from zrun.decisions.policy import Policy
 
 EARLY = {"step": None, "phase": "setup"}
 IMPORTING = 'Traceback (most recent call last):\n  File "train.py", line 3, in <module>\n    from lib import kernels\n'
@@ -14,18 +12,17 @@ USAGE = ["usage: train.py [-h]", "train.py: error: unrecognized arguments: --rat
 
 
 @pytest.mark.parametrize(
-    ("failure", "policy", "retried"),
+    ("failure", "retried"),
     [
-        (lambda rank: raised(rank, "ModuleNotFoundError", **EARLY), Policy.V3, False),
-        (lambda rank: raised(rank, "OSError", traceback=IMPORTING, **EARLY), Policy.V3, False),
-        (lambda rank: Failure(rank, "a", FailureKind.EXITED, 1.0, exit_code=2, last_lines=USAGE), Policy.V3, False),
-        (lambda rank: raised(rank, "ConnectionError", **EARLY), Policy.V3, True),
-        (lambda rank: raised(rank, "ModuleNotFoundError", **EARLY), Policy.V2, True),
+        (lambda rank: raised(rank, "ModuleNotFoundError", **EARLY), False),
+        (lambda rank: raised(rank, "OSError", traceback=IMPORTING, **EARLY), False),
+        (lambda rank: Failure(rank, "a", FailureKind.EXITED, 1.0, exit_code=2, last_lines=USAGE), False),
+        (lambda rank: raised(rank, "ConnectionError", **EARLY), True),
     ],
-    ids=["missing module", "broken library", "bad argument", "work without steps", "old journal"],
+    ids=["missing module", "broken library", "bad argument", "work without steps"],
 )
-def test_an_error_after_a_slow_start(failure, policy, retried):
+def test_an_error_after_a_slow_start(failure, retried):
     play = Playbook()
-    play.given(replace(submitted(play.spec), policy=policy), heard("a"), heard("a", "running", 1))
+    play.given(submitted(play.spec), heard("a"), heard("a", "running", 1))
     job = fails(play.given(AttemptStarted(1, 0, None)), 1, failure(0), failure(1)).done()
     assert job.has_ended is not retried, job.reason

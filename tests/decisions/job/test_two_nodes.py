@@ -31,7 +31,6 @@ from zrun.decisions.actions import PublishState, SendDesiredState, StrikeNode
 from zrun.decisions.events import CoordinatorStarted, NodeSilent
 from zrun.decisions.job.launch_plan import build_launch_plan
 from zrun.decisions.job.membership.silence import RECONNECT_S, Silence, classify_silence
-from zrun.decisions.policy import CURRENT_POLICY
 from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.account import without_cause
@@ -205,7 +204,7 @@ def test_a_broken_connection_is_the_headline_if_every_node_has_answered() -> Non
 @pytest.mark.parametrize("late_s", [0.1, 10.0])
 def test_a_node_that_stopped_its_ranks_for_want_of_the_first_is_not_blamed(late_s) -> None:
     play = running(spec_of(2), nodes="ab").given(verified(1, 112))
-    play.given(CoordinatorStarted(CURRENT_POLICY), asks("relaunched"), heard("a", boot="a2"), After(late_s))
+    play.given(CoordinatorStarted(), asks("relaunched"), heard("a", boot="a2"), After(late_s))
     cut_off = Failure(-1, "b", FailureKind.NODE, 1.0, message="node b was cut off")
     play.given(ended("b", 1, cut_off, Failure(2, "b", FailureKind.ENDED_BY_US, 1.1, step=136)), heard("b", "idle", 1))
     play.given(After(5), started(2, resumed=100))

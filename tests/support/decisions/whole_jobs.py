@@ -156,11 +156,10 @@ def finishes_bare(script):
 
 
 class Player:
-    """Plays a script's ranks and their agent. With `as_in_0_9`, they and the coordinator see only what 0.9.0 saw."""
+    """Plays a script's ranks and their agent."""
 
-    def __init__(self, script, folder, *, as_in_0_9=False):
+    def __init__(self, script, folder):
         self.script = script
-        self.as_in_0_9 = as_in_0_9
         self.world = World(folder, restart=Restart(), nproc_per_node=script.ranks)
         self.job = self.world.job.state
         self.outcome = Outcome(JobState.RUNNING)
@@ -256,7 +255,7 @@ class Player:
             ran_s += min(tick_s, due_s)
             if metered_s < _METERED_S:
                 metered_s += tick_s
-                self._measure(meter, self._totals(stall, ran_s, suspended_s), gap_s)
+                meter.record(self._totals(stall, ran_s, suspended_s), disturbed=False, suspended_s=gap_s)
             self._report_stall(stall, meter, ran_s + suspended_s)
 
         has_gone_on = self.job.stage in TRAINING and ran_s >= stall.seconds
@@ -265,12 +264,6 @@ class Player:
         if has_gone_on:
             self._report([self._row(rank, Phase.STEP, 0.01) for rank in range(self.script.ranks)])
         return has_gone_on
-
-    def _measure(self, meter, totals, gap_s):
-        if self.as_in_0_9:
-            meter.record(totals, disturbed=False)
-        else:
-            meter.record(totals, disturbed=False, suspended_s=gap_s)
 
     def _totals(self, stall, ran_s, suspended_s):
         """Every 15 s, a tracker uses 0.3 s of CPU time and uploads 20 kB. A pool's requests have 8 kB/s."""
@@ -286,8 +279,6 @@ class Player:
         flags = F.ACTIVE * meter.works | F.IN_LOADER * (stall.kind in {"locked", "batch"})
         if stall.kind in {"kernel", "cycle"}:
             flags = waiting
-        if stall.beside_save and self.as_in_0_9:
-            flags |= F.IN_COLLECTIVE
         rows.append(self._row(last, stall.phase, age_s, flags, cpu=float(bool(flags & F.ACTIVE))))
 
         evidence = {}
@@ -303,7 +294,7 @@ class Player:
             evidence["source_calls"] = {str(last): f"library.{function}"}
             if stall.kind == "locked":
                 evidence["waiting"] = {str(last): Wait.LOCKED}
-        if not self.as_in_0_9 and meter.has_steady_traffic and not meter.works:
+        if meter.has_steady_traffic and not meter.works:
             evidence.setdefault("waiting", {str(last): Wait.TRAFFIC})
         self._report(rows, **evidence)
 
@@ -323,7 +314,7 @@ class Player:
         records = []
         for number, (group, sequence, name, is_over) in enumerate(collectives, 1):
             record = CollectiveRecord(number, name, group, 64, 1.0, float(is_over), 1, sequence, group == SAVE_GROUP)
-            records.append(record if self.as_in_0_9 else replace(record, in_background=group == SAVE_GROUP))
+            records.append(replace(record, in_background=group == SAVE_GROUP))
         positions = positions_in(records, ())
         for group, host in list(positions.items()):
             if script.on_gpus and group != SAVE_GROUP:
@@ -337,7 +328,7 @@ class Player:
         """Let time pass. To be quick, leave out the agent's reports during it, which would have said nothing new."""
         self.world.now += seconds
         self.world.wall += seconds
-        if is_reported or self.as_in_0_9:
+        if is_reported:
             for node_entry in self.world.cluster.node_table.nodes.values():
                 node_entry.reported_at_machine_time = self.world.cluster.clock.now()
             self.world.job.watchdog_state.heard_at = self.world.cluster.clock.now()

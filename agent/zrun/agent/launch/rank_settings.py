@@ -58,7 +58,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         has_outside_ranks=plan.has_outside_ranks,
         requested_attempt=plan.requested_attempt,
         late_error=list(plan.late_error or ()),
-        restarts_requested=spec.restart.is_requested if plan.restart_requested is None else plan.restart_requested,
+        restarts_requested=plan.restart_requested,
     )
 
 

@@ -9,9 +9,9 @@ from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.jobs.saved_state import SavedState
 from zrun.coordinator.journal.log import Entry
 from zrun.coordinator.nodes.table import NodeEntry
+from zrun.core.release import RELEASE
 from zrun.decisions.events import CoordinatorStarted
 from zrun.decisions.job.membership.nodes import occupied_nodes
-from zrun.decisions.policy import CURRENT_POLICY
 
 
 def restore_job(cluster: Cluster, n: int, saved_state: SavedState) -> None:
@@ -46,7 +46,7 @@ def begin(cluster: Cluster) -> None:
         # Do not recreate the folder of a finished run that the user has deleted.
         if not (job.state.has_ended and job.run_files.is_folder_deleted):
             job.run_files.write_verdict()
-    cluster.emit(None, CoordinatorStarted(CURRENT_POLICY))
+    cluster.emit(None, CoordinatorStarted(RELEASE))
 
 
 def _restore_allocation(cluster: Cluster, job: JobRecord) -> None:

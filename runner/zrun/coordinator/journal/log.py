@@ -21,8 +21,11 @@ from typing import Any, Final
 import msgspec
 
 from zrun.coordinator.journal.store import EventRow, JournalError, LeadLostError, SqliteStore, Store
+from zrun.core.release import RELEASE
 from zrun.core.strings.formatting import current_timestamp
-from zrun.decisions.events import Event
+from zrun.core.support import is_older_version
+from zrun.decisions.events import CoordinatorStarted, Event
+from zrun.migrations.events import upgrade_event
 
 RETRY_S: Final = 1.0
 """Retry interval after a failed commit (disk full, server unreachable)."""
@@ -137,7 +140,7 @@ class Journal:
     def replay(self, on_damage: Callable[[DamagedRow], None] | None = None) -> Iterator[Entry]:
         """All entries in order. Rows that cannot be decoded go to `on_damage`.
 
-        Raises JournalError for a hole, a damaged page, a newer policy, or such a row without `on_damage`.
+        Raises JournalError for a hole, a damaged page, a newer release's events, or such a row without `on_damage`.
         """
         errors: tuple[type[Exception], ...] = (*self._store.retryable_errors, ValueError)
         try:
@@ -191,16 +194,18 @@ class Journal:
         try:
             # The timestamp is parsed only to detect damage.
             datetime.fromisoformat(row.wall)
-            return Entry(row.n, row.job, float(row.at), row.wall, _decoder.decode(row.event))
+            entry = Entry(row.n, row.job, float(row.at), row.wall, upgrade_event(_decoder.decode(row.event)))
         except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
-            # A newer zrun has journaled a version of the decision rules that this one lacks. That is not damage, and
-            # must not be skipped.
-            newer_policy = row.job is None and "`$.policy`" in str(error)
-            if on_damage is None or newer_policy:
+            if on_damage is None:
                 problem = f"event {row.n} is damaged or was written by a newer zrun: {error}"
                 raise self._store.unreadable_error(problem) from error
             on_damage(DamagedRow(row.n, row.job, str(error), row.event if isinstance(row.event, bytes) else b""))
             return None
+
+        if isinstance(entry.event, CoordinatorStarted) and is_older_version(RELEASE, entry.event.release):
+            newer = entry.event.release
+            raise JournalError(f"a newer zrun, {newer}, has written to the journal", f"use zrun {newer} or later")
+        return entry
 
     def _write(self, listener: Listener) -> None:
         ending = False

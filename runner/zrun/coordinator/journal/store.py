@@ -25,7 +25,8 @@ from zrun.core.host import locks
 from zrun.core.host.file_system import is_network
 from zrun.formats.logs.process_log import log_line
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""Format 1 has the same tables, so only its number changes. That keeps out the releases that would misread it now."""
 LEASE_LOST: Final = 75
 """Exit code of a coordinator whose journal was taken over."""
 
@@ -251,6 +252,8 @@ def prepare(connection: Connection, name: str, present: Iterable[str], types: Ma
     [(stored_format,)] = list(connection.execute("SELECT value FROM meta WHERE key = 'format'")) or [(None,)]
     if stored_format is None:
         connection.execute("INSERT INTO meta (key, value) VALUES ('format', :format)", {"format": str(FORMAT)})
+    elif stored_format == "1":
+        connection.execute("UPDATE meta SET value = :format WHERE key = 'format'", {"format": str(FORMAT)})
     elif stored_format != str(FORMAT):
         raise JournalError(
             f"{name} has journal format {stored_format}; this zrun reads format {FORMAT}",

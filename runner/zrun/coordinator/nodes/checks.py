@@ -26,7 +26,6 @@ from zrun.decisions.job.membership.node_faults import (
 )
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.state import Member
-from zrun.decisions.policy import Policy
 from zrun.decisions.scheduling.node_check import CheckVerdict
 from zrun.decisions.scheduling.running_check import Check, PairTest
 from zrun.spec.job import NODE_CHECK_S
@@ -224,9 +223,8 @@ class NodeChecks:
         ready = self._connected(job, names)
         if len(ready) < len(names) and cluster.clock.now() - self._started < RECONNECT_S:
             return None
-        # After an incident, a node whose test is overdue may be set aside if the job can replace it. Under the rules
-        # before Policy.V3, the check always waited for the full timeout.
-        return self._create_check(job, ready, may_set_aside=state.policy >= Policy.V3 and not starting_nodes)
+        # After an incident, a node whose test is overdue may be set aside if the job can replace it.
+        return self._create_check(job, ready, may_set_aside=not starting_nodes)
 
     def _connected(self, job: JobRecord, names: Sequence[str]) -> list[Member]:
         """Return the nodes whose agents know the job and can be reached."""

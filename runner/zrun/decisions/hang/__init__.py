@@ -13,6 +13,5 @@ through these modules in turn:
                collective_timeout.py, and earlier_stalls.py adjusts them to the job's past.
 
 The coordinator runs the first four steps (coordinator/watchdog.py), and the job machine the last
-(job/incidents/suspicions.py), so only a change to the last needs a policy version. The modules named straggler* look
-for ranks that are merely slow, and end nothing.
+(job/incidents/suspicions.py). The modules named straggler* look for ranks that are merely slow, and end nothing.
 """

@@ -12,7 +12,6 @@ from zrun.decisions.events import Suspected
 from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.policy import Policy
 
 _PAUSE_FACTOR: Final = 3.0
 _MOST_AFTER_END_S: Final = 600.0
@@ -41,11 +40,11 @@ def wait_after_pauses_s(job: Job, stall: Stall) -> float:
     """
     ended = ended_without_proof(job)
     survived_s = max(job.longest_pause_s, stall.survived_s)
-    if job.policy >= Policy.V11 and stall.activity.is_stuck:
+    if stall.activity.is_stuck:
         ended = [(incident, event) for incident, event in ended if not (event.stall and event.stall.activity.is_work)]
         survived_s = max(job.longest_idle_pause_s, stall.usual_s)
 
-    ended_s = max((_length_s(job, incident, event) for incident, event in ended), default=0.0)
+    ended_s = max((_length_s(incident, event) for incident, event in ended), default=0.0)
     return max(_PAUSE_FACTOR * survived_s, min(_PAUSE_FACTOR * ended_s, _MOST_AFTER_END_S))
 
 
@@ -54,18 +53,16 @@ def wait_at_place_s(job: Job, event: Suspected) -> float:
 
     A script that saves before each of its pauses never returns to the step of one, but it does return to its line.
     """
-    if job.policy < Policy.V11:
-        return 0.0
     count = sum(_is_same_place(earlier, event) for _, earlier in ended_without_proof(job))
     return _WAITS_AT_PLACE_S[min(count, len(_WAITS_AT_PLACE_S) - 1)]
 
 
 def wait_for_same_deadlock_s(job: Job, event: Suspected, stall: Stall) -> float:
     """Return how long a loader worker was waited for when it first deadlocked on this batch, or else infinity."""
-    if job.policy < Policy.V11 or stall.activity is not Activity.LOCKED:
+    if stall.activity is not Activity.LOCKED:
         return math.inf
     lengths_s = [
-        _length_s(job, incident, earlier)
+        _length_s(incident, earlier)
         for incident, earlier in ended_without_proof(job)
         if earlier.stall is not None and earlier.stall.activity is Activity.LOCKED and is_same_step(job, earlier, event)
     ]
@@ -99,8 +96,8 @@ def _has_place(event: Suspected) -> bool:
     return bool(event.where or event.calls)
 
 
-def _length_s(job: Job, incident: Incident, event: Suspected) -> float:
+def _length_s(incident: Incident, event: Suspected) -> float:
     """Return how long a stall had lasted when zrun ended it."""
-    if job.policy >= Policy.V11 and event.stall is not None:  # its `began_at` leaves out any suspension
+    if event.stall is not None:  # its `began_at` leaves out any suspension
         return incident.opened_at + incident.stood_s - event.stall.began_at
     return (incident.detected_s or 0.0) + incident.stood_s

@@ -19,7 +19,6 @@ from zrun.decisions.job.resume import resume
 from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import PendingStop
 from zrun.decisions.job.stop import preempt, request_stop, restart_gracefully
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import LEAVING, TRAINING, Stage
 from zrun.wire.order import End
 
@@ -84,8 +83,7 @@ def _expect_kill(context: EventContext, command: Command) -> None:
     # due well before the kill, there is nothing to wait for, and the signal goes out at once.
     if job.pending_stop.hold_s > killed_in_s:
         hold_s = min(job.pending_stop.hold_s, next_save_wait_s(context, killed_in_s))
-        if job.policy >= Policy.V9 or not hold_s:
-            job.pending_stop = replace(job.pending_stop, hold_s=hold_s)
+        job.pending_stop = replace(job.pending_stop, hold_s=hold_s)
 
 
 def _skip_final_save(context: EventContext, why: str) -> None:

@@ -43,7 +43,6 @@ from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.running import succeed
 from zrun.decisions.job.start import BACKOFF
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Outcome
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
 from zrun.wire.risks import ResumeRisk
 
@@ -132,8 +131,6 @@ def _explain_fatal_risk(context: EventContext, risk: ResumeRisk) -> str:
     if (incident := find_unrepeated_incident(context.job)) is not None:
         return f"{incident.headline}: not retried: {risk.what}"
     why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
-    if context.job.policy < Policy.V11:
-        return f"resume risk [{risk.code}]: {risk.what}; not retried: {why}"
     return f"{describe_risk(risk.code, risk.what)}; not retried: {why}"
 
 

@@ -5,7 +5,6 @@ from zrun.decisions.job.membership.placement import count_ranks
 from zrun.decisions.job.recovery.outside_ranks import has_outside_ranks
 from zrun.decisions.job.recovery.requests import asks_for_restarts, find_cause
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
-from zrun.decisions.policy import Policy
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan, Lease
 
@@ -46,7 +45,7 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         has_outside_ranks=has_outside_ranks(job.attempts[:-1]),
         requested_attempt=current.requested_attempt,
         late_error=None if current.late_error is None else (current.late_error.attempt, current.late_error.step),
-        restart_requested=asks_for_restarts(job, find_cause(job, current)) if job.policy >= Policy.V11 else None,
+        restart_requested=asks_for_restarts(job, find_cause(job, current)),
     )
 
 

@@ -5,8 +5,8 @@ Rules
 1. A job changes only in `JobMachine.handle(event, number, now)`, which returns actions for the caller to carry out.
 2. Nothing here reads a clock, a file or a socket. Time is an argument, and the caller sends `TimerFired` at
    `deadline()`.
-3. New and replayed events are handled identically, so replaying the journal rebuilds the job. A changed decision
-   therefore needs a policy version; see decisions/policy.py.
+3. New and replayed events are handled identically, so replaying the journal rebuilds the job. The journal of an
+   earlier release is replayed under today's rules too, and stored_facts.py corrects what that gets wrong.
 
 Theory of operation
 -------------------
@@ -100,7 +100,6 @@ from zrun.decisions.job.relaunch import await_missing_nodes, give_up_missing_nod
 from zrun.decisions.job.state import Job
 from zrun.decisions.job.stop import restart_gracefully
 from zrun.decisions.job.termination_notice import handle_termination_notice
-from zrun.decisions.root_cause.legacy import with_error_codes
 from zrun.decisions.transitions import LEAVING, TRAINING, Stage
 from zrun.spec.job import spec_from_dict
 
@@ -182,8 +181,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             faults.handle_leases_extended(context, event)
 
         case RankEnded():
-            # Failures from an older agent or journal are first converted to today's form.
-            faults.handle_rank_ended(context, with_error_codes(event, context.job.policy))
+            faults.handle_rank_ended(context, event)
         case AttemptStarted():
             running.handle_attempt_started(context, event)
             if why := losses.check_rollback(context.job, event):
@@ -232,7 +230,6 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case DurationOver():
             stop.handle_time_limit(context)
         case CoordinatorStarted():
-            context.job.policy = max(context.job.policy, event.policy)
             silence.handle_coordinator_started(context, event)
             await_missing_nodes(context)
 
@@ -266,7 +263,6 @@ def _handle_submitted(context: EventContext, event: Submitted) -> None:
     job.run_dir = event.run_dir
     job.fresh = event.fresh
     job.shared = event.shared
-    job.policy = event.policy
     job.resume = job.spec.checkpoint.resume
     job.submitted_at = job.stage_since = context.now
     job.reason = "submitted"

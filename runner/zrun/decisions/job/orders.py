@@ -28,7 +28,6 @@ from zrun.decisions.job.membership.node_faults import nodes_under_start_check
 from zrun.decisions.job.persist import is_writer, should_write_early
 from zrun.decisions.job.recovery.late_errors import is_stopped_undecided
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.spec.job import STOP_GRACE_S
 from zrun.wire.blocks import NO_BLOCKS, BlockStatus
@@ -133,8 +132,7 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     order = _derive_work(job, node)
     is_job_stopping = job.stage in {Stage.STOPPING, Stage.PERSISTING}
     # A node that is about to shut down is asked to stay, because it may still have to write its snapshot (persist.py).
-    # Journals from before Policy.V7 must replay without this rule.
-    stay = is_job_stopping and node.leaving_in_s is not None and job.policy >= Policy.V7
+    stay = is_job_stopping and node.leaving_in_s is not None
     if order is None or order.stay == stay:
         return order
     return replace(order, stay=stay)
@@ -283,7 +281,7 @@ def _blocks(job: Job) -> BlockStatus | None:
 def _is_to_be_undone(job: Job) -> bool:
     """Return whether zrun has ended the latest attempt for the damage that it would do."""
     risk = None if job.latest_attempt is None else job.latest_attempt.fatal_risk
-    return risk is not None and risk.code in DAMAGING_RESTART and job.policy >= Policy.V11
+    return risk is not None and risk.code in DAMAGING_RESTART
 
 
 def _incident_to_collect(job: Job) -> int:

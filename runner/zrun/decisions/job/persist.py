@@ -11,10 +11,6 @@ first success is the result. The write has failed only once no node can succeed 
 `_order_write` numbers the request and names its writers, and orders.py tells them. Each answers with a `Persisted`,
 whose `step` is 0 unless a checkpoint was written. machine.py calls `take_result` or `advance_persisting` after every
 event.
-
-The rules of earlier *policy* versions are kept, so that old journals replay unchanged. Before V8, only the first
-node with a snapshot wrote, and only at the job's end. Before V6, a snapshot was written even if zrun had refused to
-resume from it.
 """
 
 from dataclasses import replace
@@ -31,7 +27,6 @@ from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.progress import handle_checkpoint, handle_pruned
 from zrun.decisions.job.recovery.late_errors import account_for_changed_files
 from zrun.decisions.job.state import Conclusion, Job, Member, SnapshotWrite
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
 from zrun.wire.order import End
 from zrun.wire.report import Persisted
@@ -49,7 +44,7 @@ def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, a
     holders = _find_holders(job)
     is_late = job.gone_by is not None and context.now >= job.gone_by
     # Skip the write if there is no time, if no node has a snapshot to write, or if no resume would use that snapshot.
-    if at_once or is_late or not holders or (job.policy >= Policy.V6 and _is_state_refused(job)):
+    if at_once or is_late or not holders or _is_state_refused(job):
         job.snapshot_write = None
         context.finish(conclusion.stage, conclusion.reason())
         return
@@ -69,8 +64,6 @@ def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, a
 def write_while_waiting(context: EventContext) -> None:
     """Order one write of the snapshot while no attempt can start for lack of nodes."""
     job = context.job
-    if job.policy < Policy.V8:
-        return
     if _current_write(job) is not None:  # an earlier event of this wait has ordered it
         return
     if _is_state_refused(job):  # no resume would use the snapshot
@@ -83,15 +76,13 @@ def write_while_waiting(context: EventContext) -> None:
 def should_write_early(job: Job) -> bool:
     """Return whether the nodes of a stopping job should begin the write before their ranks have gone."""
     request = job.pending_stop
-    if job.policy < Policy.V9 or request is None or request.by_force or job.latest_attempt is None:
+    if request is None or request.by_force or job.latest_attempt is None:
         return False
     is_save_given_up = job.stage is Stage.STOPPING and request.how is End.KILL
     return (is_save_given_up or job.latest_attempt.is_save_far_off) and not _is_state_refused(job)
 
 
 def _order_write(job: Job, holders: list[Member]) -> None:
-    if job.policy < Policy.V8:
-        holders = holders[:1]
     job.persist_requests += 1
     job.snapshot_write = SnapshotWrite(job.attempt, {node.name: node.boot for node in holders})
 

@@ -20,7 +20,6 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.losses import is_rolled_back
 from zrun.decisions.job.membership.rank_move import check_failure_stayed
 from zrun.decisions.job.state import AttemptRecord, CheckpointRecord
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import mentions_disk_full
 
 
@@ -96,13 +95,11 @@ def handle_checkpoint(context: EventContext, event: CheckpointCommitted) -> None
 def adopt_checkpoint(context: EventContext, attempt: AttemptRecord) -> None:
     """Record the checkpoint from which an attempt has resumed, if the nodes wrote it while no coordinator ran.
 
-    It is credited to the previous attempt. Before V8, such a checkpoint was not recorded.
+    It is credited to the previous attempt.
     """
     job = context.job
     path = attempt.resumed_from
     step = attempt.resumed_step
-    if job.policy < Policy.V8:
-        return
     if len(job.attempts) < 2:  # no earlier attempt can have written it
         return
     if attempt.resume != "auto":  # the user has chosen where to start

@@ -17,8 +17,6 @@ wait once new nodes have filled the places, and the old ones have had their time
 `handle_relaunch` takes the notice, and records in two ways that the attempt belongs to the previous launch. Its nodes
 stay in `missing_since_launch` until their agents report again, and it is `superseded` if it was no longer training.
 end.py later passes each restart decision through `restart_for_launch`, which reads both.
-
-Jobs under a policy before V5 follow none of the four rules, so that their journals replay as they were written.
 """
 
 from dataclasses import replace
@@ -34,7 +32,6 @@ from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.recovery.faults import handle_node_lost
 from zrun.decisions.job.start import BACKOFF, SHORTAGE
 from zrun.decisions.job.state import AttemptRecord, BudgetUsage, Job, Member
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
 
@@ -51,8 +48,6 @@ def handle_relaunch(context: EventContext) -> None:
 
     attempt.missing_since_launch = attempt.nodes
     await_missing_nodes(context)
-    if job.policy < Policy.V5:
-        return
 
     # Forget the deadlines of the previous launch's preemption, and any write of a snapshot that it had ordered.
     for node in job.nodes.values():
@@ -85,9 +80,9 @@ def handle_relaunch(context: EventContext) -> None:
 
 
 def find_missing_nodes(job: Job) -> list[Member]:
-    """Return the previous launch's nodes that the job still waits for. Before V10, it waited without a limit."""
+    """Return the previous launch's nodes that the job still waits for."""
     attempt = job.latest_attempt
-    if job.policy < Policy.V10 or attempt is None or attempt.down or job.has_ended:
+    if attempt is None or attempt.down or job.has_ended:
         return []
     nodes = (job.nodes[name] for name in attempt.missing_since_launch)
     return [node for node in nodes if not node.fresh and not node.fenced]
@@ -148,7 +143,7 @@ def restart_for_launch(job: Job, attempt: AttemptRecord, decision: Decision) -> 
     A job that would have failed gets fresh budgets, as at a resume.
     """
     before_launch = attempt.superseded or bool(attempt.missing_since_launch)
-    if not before_launch or job.policy < Policy.V5:
+    if not before_launch:
         return decision
     if decision.restart:
         return replace(decision, reason=_RESTARTING, backoff_s=0.0) if decision.backoff_s else decision

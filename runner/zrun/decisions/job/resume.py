@@ -8,7 +8,6 @@ from zrun.decisions.job.losses import repeat_lifted_step, roll_back
 from zrun.decisions.job.moved import handle_move
 from zrun.decisions.job.state import BudgetUsage
 from zrun.decisions.job.stop import restart_gracefully
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 
@@ -28,7 +27,7 @@ def resume(context: EventContext, command: Command, who: str) -> None:
         return
 
     # The same command on another host changes nothing for an attempt, which is lost with the old host or has survived.
-    if job.stage in TRAINING and job.policy >= Policy.V10 and not has_rollback and _has_only_moved(context, old_spec):
+    if job.stage in TRAINING and not has_rollback and _has_only_moved(context, old_spec):
         return
 
     _set_starting_point(context, command, old_spec)
@@ -69,8 +68,8 @@ def _set_starting_point(context: EventContext, command: Command, old_spec: JobSp
 def _reopen(context: EventContext, who: str) -> None:
     """Have a job that has ended wait for nodes again, with full restart budgets."""
     job = context.job
-    # Since V5, the next attempt is told that it follows a failure, which the user may have fixed.
-    if job.stage is Stage.FAILED and job.policy >= Policy.V5:
+    # The next attempt is told that it follows a failure, which the user may have fixed.
+    if job.stage is Stage.FAILED:
         job.attempt_after_fix = job.attempt + 1
     job.spent = BudgetUsage()
     job.timed_out = False

@@ -26,7 +26,6 @@ from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.running import AT_UNKNOWN_STEP
 from zrun.decisions.job.state import AttemptRecord
 from zrun.decisions.job.stop import abort
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 from zrun.wire.risks import ResumeRisk, should_add
 
@@ -51,7 +50,7 @@ def handle_protection(context: EventContext, event: ProtectionReported) -> None:
         # The ranks may find out only after some steps, when the job's reason already says where the attempt began.
         job = context.job
         has_begun = job.stage is Stage.RUNNING and job.reason == f"attempt {attempt.number} began at step 1"
-        if has_begun and has_resumed_at_unknown_step(attempt) and job.policy >= Policy.V11:
+        if has_begun and has_resumed_at_unknown_step(attempt):
             context.set_reason(f"attempt {attempt.number} {AT_UNKNOWN_STEP}")
 
 

@@ -20,7 +20,6 @@ from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_
 from zrun.decisions.job.recovery.lost_work import correct_cost, record_cost_of_stop, record_recovery
 from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.state import AttemptRecord, Job, Member
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING, Stage
 from zrun.wire.report import Doing
 
@@ -124,7 +123,7 @@ def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, ti
         return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
     if not event.first_step and current.delegated:  # a rank has left its work to other processes
         return "is running; its steps are not watched"
-    if event.first_step and has_resumed_at_unknown_step(current) and job.policy >= Policy.V11:
+    if event.first_step and has_resumed_at_unknown_step(current):
         return AT_UNKNOWN_STEP
 
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
@@ -214,7 +213,7 @@ def succeed(context: EventContext, current: AttemptRecord) -> None:
 def _describe_other_weights(job: Job) -> list[str]:
     """Name the job's first resume with other weights, after which its success may be worth nothing."""
     findings = [f"{consequence_of(risk.code)}: {risk.what}" for risk in job.resume_risks if risk.code == WEIGHTS_DIFFER]
-    return findings[:1] if job.policy >= Policy.V11 else []
+    return findings[:1]
 
 
 def _describe_early_end(job: Job, current: AttemptRecord) -> list[str]:

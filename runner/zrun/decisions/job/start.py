@@ -3,8 +3,7 @@
 machine.py calls `try_to_start` while the job waits. That creates the attempt once nothing holds it back.
 
 A *launch* begins when the user submits or resumes the job, and its attempts are those after `job.launched_after`.
-`spec.torchrun` is set if the job was given as a torchrun command line. A test such as `job.policy >= Policy.V7` is true
-for every new job: its other branch only lets the journal of an older release replay unchanged.
+`spec.torchrun` is set if the job was given as a torchrun command line.
 """
 
 from typing import Final
@@ -23,7 +22,6 @@ from zrun.decisions.job.recovery.late_errors import find_late_error
 from zrun.decisions.job.recovery.requests import find_requested_attempt
 from zrun.decisions.job.recovery.saved_work import describe_final_save, describe_saves
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Member, NodeAssignment
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import Stage
 
 GATHER: Final = "gather"
@@ -91,11 +89,10 @@ def _end_as_preempted(context: EventContext, leaving_nodes: tuple[str, ...]) -> 
     job = context.job
     leaving = f"all nodes of the job are leaving ({', '.join(leaving_nodes)})"
     saves = describe_saves(job)
-    if job.policy >= Policy.V8 and job.latest_attempt is not None and job.latest_attempt.outcome == "stopped":
+    if job.latest_attempt is not None and job.latest_attempt.outcome == "stopped":
         saves = describe_final_save(job, job.latest_attempt)
     conclusion = Conclusion(Stage.PREEMPTED, leaving, saves)
-    # Before V8, the job ended here without writing its snapshot to disk.
-    persist.end_job_after_persisting(context, conclusion, at_once=job.policy < Policy.V8)
+    persist.end_job_after_persisting(context, conclusion)
 
 
 def _wait_for_missing_nodes(context: EventContext, readiness: Readiness) -> None:
@@ -106,8 +103,8 @@ def _wait_for_missing_nodes(context: EventContext, readiness: Readiness) -> None
 
     wait_s = context.spec.placement.wait_s
     # A node that the job has excluded as suspect is taken back at the READMIT timer. Under srun, the wait for
-    # missing nodes would expire sooner and end the job, so since V3 it does not begin before then.
-    readmitting = READMIT in job.timers and context.spec.torchrun is not None and job.policy >= Policy.V3
+    # missing nodes would expire sooner and end the job, so it does not begin before then.
+    readmitting = READMIT in job.timers and context.spec.torchrun is not None
     # Normally only a restart's wait is limited. But if the saved work loads only on a certain number of nodes, a
     # scheduler may have resumed the job on fewer, and that wait must end too.
     size_requirement = describe_requirement(job)
@@ -126,9 +123,7 @@ def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:
     job = context.job
     # The user may launch an interrupted job again. That looks like a restart, but its agents are joining anew, so it
     # waits too while some nodes of the old attempt have not reported.
-    is_relaunch = (
-        job.policy >= Policy.V7 and job.latest_attempt is not None and bool(job.latest_attempt.missing_since_launch)
-    )
+    is_relaunch = job.latest_attempt is not None and bool(job.latest_attempt.missing_since_launch)
     is_restart = job.attempt > job.launched_after and not is_relaunch
     if node_count >= context.spec.nodes_max or is_restart:
         context.cancel_timers(GATHER)
@@ -193,16 +188,16 @@ def _describe_cause(job: Job) -> str:
     """Say why the job needs another attempt, as in "incident 3: hang"."""
     incident = job.open_incident
     if incident is not None:
-        return f"incident {incident.number}: {_name_cause(job, incident)}"
+        return f"incident {incident.number}: {_name_cause(incident)}"
     if job.pending_stop is not None:
         return job.pending_stop.why
     return REQUESTED
 
 
-def _name_cause(job: Job, incident: Incident) -> str:
-    """Name the cause of a restart. Since V7, it is not called a crash if the ranks have run different code."""
+def _name_cause(incident: Incident) -> str:
+    """Name the cause of a restart. It is not called a crash if the ranks have run different code."""
     has_paths = incident.verdict is not None and bool(incident.verdict.paths)
-    if has_paths and incident.fault is FaultClass.CRASH and job.policy >= Policy.V7:
+    if has_paths and incident.fault is FaultClass.CRASH:
         return DIFFERENT_PATHS
     return name_fault(incident.fault)
 
@@ -218,8 +213,8 @@ def _assign_nodes(context: EventContext, nodes: tuple[str, ...]) -> tuple[NodeAs
     """Give each node its node rank, its address and its number of ranks."""
     job = context.job
     addresses = choose_addresses([job.nodes[name] for name in nodes], context.spec.placement.interface)
-    # Since V3, the first node is addressed on the network that the other nodes use.
-    if context.spec.torchrun is not None and job.policy >= Policy.V3 and context.spec.placement.interface == "auto":
+    # The first node is addressed on the network that the other nodes use.
+    if context.spec.torchrun is not None and context.spec.placement.interface == "auto":
         addresses = move_first_node(job.nodes[nodes[0]], addresses)
 
     ranks_per_node = [count_ranks(job.nodes[name], context.spec) for name in nodes]

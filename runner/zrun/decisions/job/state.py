@@ -24,7 +24,6 @@ from zrun.core.ids import JobId
 from zrun.core.states import FaultClass, JobState
 from zrun.decisions.events import RollCalled, ScriptSaved, Suspected
 from zrun.decisions.job.block_tally import BlockTally
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.transitions import FINAL_STAGES, PUBLIC_STATE, Stage
@@ -581,8 +580,6 @@ class Job:
     """The complete state of one job, apart from rank heartbeats."""
 
     job: JobId
-    policy: Policy = Policy.V1
-    """The version of the decision rules in effect; see policy.py."""
 
     # Where it stands. A *stage* is the machine's own, finer division of the `state` that users see.
     stage: Stage = Stage.WAITING
@@ -686,8 +683,6 @@ class Job:
     gather_until: float | None = None
     """Until when the first attempt waits for more than the minimum number of nodes."""
     start_check: StartCheck | None = None
-    pauses: int = 0
-    """The number of suspected hangs that have resolved without intervention."""
     longest_pause_s: float = 0.0
     """The longest suspected hang that resolved without intervention, from which patience is learned."""
     longest_idle_pause_s: float = 0.0
@@ -715,7 +710,7 @@ class Job:
         # If the user has launched the job again during this attempt, another follows whatever the settings say.
         if self.latest_attempt.missing_since_launch or self.latest_attempt.superseded:
             return False
-        no_restarts = self.policy >= Policy.V3 and self.spec.restart.max_restarts == 0
+        no_restarts = self.spec.restart.max_restarts == 0
         return self.spec.observe or self.spec.restart.policy == "never" or no_restarts
 
     @property

@@ -20,7 +20,6 @@ from zrun.decisions.job.recovery.faults import force_stop
 from zrun.decisions.job.recovery.save_wait import next_save_wait_s
 from zrun.decisions.job.state import Conclusion, PendingStop
 from zrun.decisions.job.stop_hangs import cancel_fault_timers, works_after_ctrl_c
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 from zrun.wire.order import End
 
@@ -111,9 +110,7 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
 def _set_stop_timer(context: EventContext, allowed_s: float) -> None:
     """End the grace period `allowed_s` from now, unless an earlier request ends it sooner."""
     due = context.now + (allowed_s + GUARD_S)
-    if context.job.policy >= Policy.V9:
-        due = min(due, context.job.timers.get(STOP, math.inf))
-    context.set_timer_at(STOP, due)
+    context.set_timer_at(STOP, min(due, context.job.timers.get(STOP, math.inf)))
 
 
 def handle_grace_expired(context: EventContext) -> None:

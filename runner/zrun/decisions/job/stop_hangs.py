@@ -7,12 +7,10 @@ has a `stopped_at`, the ranks may be saving. From then on, only the stop's grace
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.patience import idle_patience_s, patience_s
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.incidents import legacy_waits
 from zrun.decisions.job.incidents.evidence import SETTLE
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, force_stop
 from zrun.decisions.job.state import Job
-from zrun.decisions.policy import Policy
 from zrun.wire.order import End
 
 
@@ -54,10 +52,10 @@ def _start_patience_timer(context: EventContext, event: Suspected | None) -> Non
     # A script that trains on until its own next save may pause for as long as at any other time.
     is_signal_held = job.pending_stop is not None and job.pending_stop.hold_s > 0
     saves_on_request = job.script_save is not None and job.script_save.save.obeys
-    if job.policy >= Policy.V9 and is_signal_held and not saves_on_request and event is not None:
+    if is_signal_held and not saves_on_request and event is not None:
         context.set_timer(PATIENCE, idle_patience_s(job, event, context.now))
     else:
-        context.set_timer(PATIENCE, patience_s(job) if job.policy >= Policy.V2 else legacy_waits.v1_patience_s(job))
+        context.set_timer(PATIENCE, patience_s(job))
 
 
 def cancel_fault_timers(context: EventContext) -> None:

@@ -11,7 +11,6 @@ from zrun.decisions.job.recovery import outages, save_wait
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.state import Job, Member
 from zrun.decisions.job.stop import GUARD_S, preempt, restart_gracefully
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
 
 
@@ -68,7 +67,5 @@ def _has_no_node_to_restart_on(job: Job) -> bool:
     if job.stage is not Stage.RENEWING:  # in that stage, the ranks save and stop for a restart
         return False
     if job.shared:  # a cluster that serves several jobs may offer other nodes
-        return False
-    if job.policy < Policy.V7:  # an older journal must replay with the restart that it had
         return False
     return all(node.leaving_in_s is not None or node.gone for node in job.nodes.values())

@@ -22,7 +22,6 @@ from zrun.decisions.advice.evidence import find_library_call
 from zrun.decisions.events import RankPath, Suspected
 from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import is_own_error
 from zrun.decisions.root_cause.excerpt import excerpt, excerpt_of_own_error
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses, is_unresolved
@@ -114,7 +113,7 @@ def incident_summary(
             "where": where if growth is None else None,
             "inside": find_library_call(incident) if growth is None else None,
             "phase": failure.phase if failure else None,
-            "after_step": _after_step(job, failure) if failure else None,
+            "after_step": _after_step(failure) if failure else None,
             "samples": _samples(failure, relevant_hang) if failure else None,
             "first_incident": incident.first_incident,
             "description": description,
@@ -190,14 +189,14 @@ def _samples(failure: Failure, hang: Suspected | None) -> str | None:
     return failure.data["samples"] if failure.data else None
 
 
-def _after_step(job: Job, failure: Failure) -> int | None:
+def _after_step(failure: Failure) -> int | None:
     """Return N for "failed after step N", or None if the rank failed inside a step.
 
     `failure.after_step` was taken at the exception, and `failure.completed_step` only when the rank ended.
     """
     # An exception inside a step leaves the loop, so at its end the rank seems to be outside its steps. `completed_step`
-    # would then mislead. Jobs that were journaled under an older policy version keep their old answer.
-    if job.policy >= Policy.V8 and failure.exception and failure.phase in {"first_step", "step"}:
+    # would then mislead.
+    if failure.exception and failure.phase in {"first_step", "step"}:
         return failure.after_step
     return failure.after_step or failure.completed_step
 

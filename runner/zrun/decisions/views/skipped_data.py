@@ -21,7 +21,7 @@ def name_shared_samples(job: Job) -> dict[str, str]:
     batches_by_error: defaultdict[str, dict[str, list[object]]] = defaultdict(dict)
     for entry, failure in _find_skipped_failures(job).items():
         indices = failure.data["indices"] if failure.data is not None else []
-        batches_by_error[batch_failure_signature(job, failure)][entry] = indices
+        batches_by_error[batch_failure_signature(failure)][entry] = indices
 
     remarks = {}
     for error, batches in batches_by_error.items():

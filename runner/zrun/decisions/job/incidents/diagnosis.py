@@ -22,7 +22,6 @@ from zrun.decisions.job.recovery.container_oom import attribute_to_container_oom
 from zrun.decisions.job.recovery.outages import attribute_to_outage
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import attribute_to_paths, find_unreported_exits
@@ -108,7 +107,7 @@ def _recognize_same_hang(job: Job, incident: Incident, verdict: Verdict) -> Verd
     What the other ranks wait in may differ, as DDP adds a broadcast to the second step of each attempt.
     """
     hang = incident.suspected
-    if job.policy < Policy.V11 or verdict.fault is not FaultClass.HANG or hang is None:
+    if verdict.fault is not FaultClass.HANG or hang is None:
         return verdict
     if not (hang.where or (hang.on_device and not hang.ambiguous)):  # a stuck kernel has a rank, but no line
         return verdict
@@ -176,19 +175,17 @@ def _ran_before(job: Job) -> bool:
 
 def lost_coordinator(job: Job) -> bool:
     """Return whether the coordinator went down together with a node of the current attempt."""
-    return job.policy >= Policy.V4 and job.latest_attempt is not None and bool(job.latest_attempt.missing_since_launch)
+    return job.latest_attempt is not None and bool(job.latest_attempt.missing_since_launch)
 
 
 def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures: Sequence[Failure]) -> Verdict:
     """Refine a verdict with what the job knows beyond the failures, such as its history and its nodes' health.
 
-    Each `attribute_to_*` returns the verdict unchanged unless its cause applies. A job's `policy` is the version of
-    the rules by which its journal is replayed, and an older one lacks the later causes.
+    Each `attribute_to_*` returns the verdict unchanged unless its cause applies.
     A *refusal* is an end that zrun's own code in a rank has chosen, and *growth* is a leak.
     """
-    if job.policy >= Policy.V5:
-        verdict = attribute_to_refusal(verdict)
-    if job.policy >= Policy.V6 and job.spec is not None:
+    verdict = attribute_to_refusal(verdict)
+    if job.spec is not None:
         rule = first_match(job.spec.restart.rules, verdict)
         # A command's `exit 3` counts as its own choice, unless one of the user's rules asks for a restart after it.
         if rule is None or rule.do != "restart":
@@ -196,7 +193,7 @@ def _reclassify(job: Job, verdict: Verdict, lost_nodes: Sequence[str], failures:
         verdict = attribute_to_outage(job, verdict, has_lost_node=bool(lost_nodes))
     verdict = attribute_to_container_oom(job, verdict, lost_nodes)
     verdict = attribute_to_growth(_reclassify_flapping(job, verdict, lost_nodes))
-    return attribute_to_hardware(verdict, failures, unhealthy_members(job)) if job.policy >= Policy.V2 else verdict
+    return attribute_to_hardware(verdict, failures, unhealthy_members(job))
 
 
 def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) -> Verdict:
@@ -217,7 +214,7 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
     is_single_node = job.latest_attempt is None or len(job.latest_attempt.assignments) == 1
     # A single node interrupts no other, so its losses stay unlimited. A Kubernetes pod's do not, because it may be
     # killed for a sudden need of memory at the same point of each attempt, and would then restart forever.
-    is_pod = job.policy >= Policy.V8 and job.spec is not None and WORKLOAD in job.spec.placement.labels
+    is_pod = job.spec is not None and WORKLOAD in job.spec.placement.labels
     has_unlimited_losses = is_single_node and not is_pod
     is_flapping = verdict.fault is FaultClass.NODE and bool(lost_again)
     if has_unlimited_losses or not is_flapping:

@@ -16,7 +16,6 @@ from zrun.decisions.job.incidents.diagnosis import current_incident, update_verd
 from zrun.decisions.job.membership.nodes import is_down, is_lost
 from zrun.decisions.job.recovery.error_patterns import is_in_first_step
 from zrun.decisions.job.state import Incident, Job, Member
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.wire.report import Doing
 
@@ -60,11 +59,8 @@ def handle_roll_call(context: EventContext, event: RollCalled) -> None:
 def awaits_second_rank(job: Job, incident: Incident) -> bool:
     """Return whether just one of several ranks has raised in the job's first step, so that zrun waits for another.
 
-    Ranks reach that step at different times, and a second one with the same error would show a bug. A job's `policy` is
-    the version of the rules by which its journal is replayed, and those before V8 have no such wait.
+    Ranks reach that step at different times, and a second one with the same error would show a bug.
     """
-    if job.policy < Policy.V8:
-        return False
     has_several_ranks = job.latest_attempt is not None and (job.latest_attempt.world_size or 0) >= 2
     if not has_several_ranks or len(incident.failures) != 1:
         return False

@@ -12,17 +12,15 @@ from msgspec import structs
 from zrun.core.states import FaultClass
 from zrun.decisions.events import Suspected, WatchInterrupted
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
-from zrun.decisions.hang.patience import full_patience_s, is_adaptive, patience_s
+from zrun.decisions.hang.patience import full_patience_s, idle_patience_s, is_adaptive
 from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.incidents import legacy_waits
 from zrun.decisions.job.incidents.diagnosis import current_incident
 from zrun.decisions.job.incidents.patience_timers import announce_wait, start_timer
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, fail_attempt
 from zrun.decisions.job.state import Incident
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.disagreement import summarize_paths
 from zrun.decisions.root_cause.formatting import with_source_lines
 from zrun.decisions.transitions import TRAINING, Stage
@@ -51,8 +49,6 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
         incident.detected_s = event.blind_s  # how long the ranks have shown no progress
-    if event.stall is None:
-        legacy_waits.note_new_report(context, incident, event)
     incident.suspected = event
     # An event has `paths` if the ranks have run different code.
     incident.headline = summarize_paths(event.paths) if event.paths else with_source_lines(event)
@@ -63,19 +59,18 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
 def _end_or_wait(context: EventContext, incident: Incident, event: Suspected) -> None:
     """End the attempt if the hang is certain. Otherwise set the timer that will."""
     job = context.job
-    stall = event.stall if job.policy >= Policy.V10 else None
+    stall = event.stall
     if reason := reason_not_to_act(job, event):
         is_setting = context.spec.observe or context.spec.watchdog.on_hang == "notify"
         remark = f" ({reason}, so no action is taken)" if is_setting else f"; {reason}, so no action is taken"
         context.set_reason(f"suspected: {incident.headline}{remark}")
     elif event.provable or (event.timed_out and (stall is None or not is_adaptive(job))):
         fail_attempt(context)
-    elif stall is None:
-        legacy_waits.wait(context, incident, event)
-    elif is_adaptive(job) or stall.is_early:
+    elif stall is not None and (is_adaptive(job) or stall.is_early):
         _wait_until_deadline(context, incident, event, stall)
     else:
-        start_timer(context, incident, is_busy=event.busy, idle_s=patience_s(job), busy_s=full_patience_s(job, event))
+        idle_s = idle_patience_s(job, event, context.now)
+        start_timer(context, incident, is_busy=event.busy, idle_s=idle_s, busy_s=full_patience_s(job, event))
 
 
 def _wait_until_deadline(context: EventContext, incident: Incident, event: Suspected, stall: Stall) -> None:
@@ -135,7 +130,6 @@ def _close_false_alarm(context: EventContext, event: Suspected, incident: Incide
     stall = incident.suspected.stall if incident.suspected is not None else None
     # A slow rank never paused. A pause in the set-up says nothing about the training, and counts only for its phase.
     if event.kind != "slow" and not (stall is not None and stall.before_steps):
-        job.pauses += 1
         job.longest_pause_s = max(job.longest_pause_s, pause)
         if not event.was_all_work:
             job.longest_idle_pause_s = max(job.longest_idle_pause_s, pause)

@@ -8,7 +8,6 @@ from typing import Final
 
 from zrun.core.states import FaultClass
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.policy import Policy
 
 MAX_CRASHES: Final = 5
 SHORT_ATTEMPT_S: Final = 300.0
@@ -19,7 +18,7 @@ MAX_BACKOFF_S: Final = 60.0
 def consecutive_crashes(job: Job, incident: Incident) -> int:
     """Count the attempts in a row, up to the one that just ended, that the incident's node lost in this way."""
     node = _faulty_node(incident)
-    if job.policy < Policy.V2 or node is None or node not in job.nodes or job.nodes[node].silent:
+    if node is None or node not in job.nodes or job.nodes[node].silent:
         return 0
     count = 0
     for attempt in reversed(job.attempts):

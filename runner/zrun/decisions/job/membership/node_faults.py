@@ -9,8 +9,7 @@ coordinator then runs the check, and its result arrives as a `NodesChecked` even
     before the start    `request_start_check`    `handle_start_checked`    only reported
     of spare nodes      the coordinator          `handle_spares_failed`    struck and left out
 
-A *spare* is an idle node that is kept to replace a lost one. Before policy V2, an incident led to no strike or check
-here.
+A *spare* is an idle node that is kept to replace a lost one.
 """
 
 from dataclasses import replace
@@ -24,7 +23,6 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
 from zrun.decisions.job.membership.exclusion import can_continue_without, exclude, find_replacements
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, StartCheck
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.hardware import blame_node, names_culprit
 from zrun.decisions.scheduling.node_check import ROUNDS, round_limit_s
 from zrun.decisions.transitions import TRAINING
@@ -52,17 +50,14 @@ def find_broken_nodes(incident: Incident) -> tuple[str, ...]:
 def strike_nodes(context: EventContext, incident: Incident) -> None:
     """Count strikes from the final verdict. The first report of a lost node is usually a peer's crash."""
     job = context.job
-    if job.policy < Policy.V2:
-        return
-
     is_node_fault = incident.fault in {FaultClass.NODE, FaultClass.MEMBERSHIP}
     # A lost node is struck if the verdict blames the loss, or if its lease has expired (`silent`). A `fenced` node is
     # not: its scheduler has cleared it, which is no fault of the node.
     lost_nodes = [
         node for node in incident.lost_nodes if (is_node_fault or job.nodes[node].silent) and not job.nodes[node].fenced
     ]
-    if job.policy >= Policy.V4 and job.latest_attempt is not None and job.latest_attempt.end_unseen:
-        lost_nodes = []  # every process was lost at once, which points to no node; before V4, all were struck
+    if job.latest_attempt is not None and job.latest_attempt.end_unseen:
+        lost_nodes = []  # every process was lost at once, which points to no node
     nodes_with_dead_shim = [failure.node for failure in incident.failures if failure.code == ErrorCode.SHIM_DIED]
     broken = find_broken_nodes(incident)
 
@@ -71,11 +66,11 @@ def strike_nodes(context: EventContext, incident: Incident) -> None:
         context.actions.append(StrikeNode(node, why, context.number, hardware=node in broken))
 
 
-def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) -> bool:
+def is_unexplained_hang(attempt: AttemptRecord, incident: Incident) -> bool:
     """Return whether several nodes hung and nothing points to one of them or to the script."""
     verdict = incident.verdict
     suspected = incident.suspected
-    if job.policy < Policy.V2 or len(attempt.assignments) == 1:
+    if len(attempt.assignments) == 1:
         return False
     if verdict is None or verdict.fault is not FaultClass.HANG:
         return False
@@ -90,7 +85,7 @@ def is_unexplained_hang(job: Job, attempt: AttemptRecord, incident: Incident) ->
 def request_node_check(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
     """Hold the restart for a node check after an unexplained hang, unless a lost node may have caused it."""
     timeout_s = context.spec.watchdog.node_check_s
-    if timeout_s is not None and not incident.lost_nodes and is_unexplained_hang(context.job, attempt, incident):
+    if timeout_s is not None and not incident.lost_nodes and is_unexplained_hang(attempt, incident):
         context.set_timer(NODE_CHECK, _check_limit_s(timeout_s))
         context.set_reason(f"{incident.headline}: checking the nodes before the restart")
 

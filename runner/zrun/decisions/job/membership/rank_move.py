@@ -16,7 +16,6 @@ from zrun.decisions.actions import StrikeNode
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.exclusion import readmit
 from zrun.decisions.job.state import Incident, Job, RankMove
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.growth import growth_of
 from zrun.decisions.root_cause.hardware import is_hardware_symptom, names_culprit
 from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
@@ -28,8 +27,6 @@ _MAY_BE_LOCAL: Final = {FaultClass.CRASH, FaultClass.HANG, FaultClass.OOM, Fault
 
 def propose_move(job: Job, incident: Incident) -> RankMove | None:
     """Return a move if the current attempt's incident repeats the previous attempt's on the same node."""
-    if job.policy < Policy.V2:
-        return None  # the journal of an older release must replay as it ran, without moves
     if incident.attempt != job.attempt:
         return None
     attempts_since_launch = job.attempt - job.launched_after

@@ -25,7 +25,7 @@ def record_appended(job: Job, attempt: int, node: str, paths: Sequence[str]) -> 
 
 def reason_not_to_repeat(job: Job, cause: Cause) -> str:
     """Return why the script should not be restarted after `cause`, or ""."""
-    if asks_for_restarts(job, cause, formerly_by_policy=True):
+    if asks_for_restarts(job, cause):
         return ""
     if job.latest_attempt is None or any(attempt.completed or attempt.last_step for attempt in job.attempts):
         return ""

@@ -12,7 +12,6 @@ from zrun.decisions.job.recovery.batch_quarantine import describe_effect, step_b
 from zrun.decisions.job.recovery.batch_strikes import batch_failure_signature, failed_in_step, strike_key
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.state import AttemptRecord, Incident
-from zrun.decisions.policy import Policy
 
 
 def count_batch_failure(context: EventContext, attempt: AttemptRecord, incident: Incident) -> None:
@@ -25,7 +24,7 @@ def count_batch_failure(context: EventContext, attempt: AttemptRecord, incident:
 
     # Nor does an outage of the storage, or an error in an evaluation or a save.
     if may_blame_data(incident, failure) and failed_in_step(context.job, attempt, failure):
-        key = strike_key(context.job, failure)
+        key = strike_key(failure)
         strikes = context.job.spent.batch_strikes
         strikes[key] = strikes.get(key, 0) + 1
 
@@ -39,12 +38,12 @@ def quarantine_data(
     failure = incident.verdict.failure
     assert failure is not None
 
-    # Any fault becomes poison, except an OOM, whose batch is only too large. Journals from before V3 lack that rule.
-    if incident.fault is not FaultClass.OOM or job.policy < Policy.V3:
+    # Any fault becomes poison, except an OOM, whose batch is only too large.
+    if incident.fault is not FaultClass.OOM:
         incident.fault = FaultClass.POISON
     job.quarantined += entries
     # The skip has not helped if an error with this signature comes again before this step is completed.
-    job.spent.poison_frame = batch_failure_signature(job, failure)
+    job.spent.poison_frame = batch_failure_signature(failure)
     job.spent.poison_step = step_to_pass(job, failure, entries)
     job.spent.poison_attempt = attempt.number
 
@@ -68,7 +67,7 @@ def lift_quarantine(context: EventContext, batches: tuple[str, ...]) -> None:
     """Take back batches that were left out as bad data, because the error has come again without them."""
     job = context.job
     # If a framework has skipped step 50 in vain, the resume goes back to step 49, so that it trains on that data.
-    job.step_before_lifted = step_before_lifted(job, batches)
+    job.step_before_lifted = step_before_lifted(batches)
     for batch in batches:
         job.quarantined.remove(batch)
         job.quarantine_lifted.append(batch)

@@ -21,7 +21,6 @@ from zrun.decisions.job.recovery.batch_strikes import (
     is_in_framework_step,
 )
 from zrun.decisions.job.state import AttemptRecord, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, root_cause_weight
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import Data
@@ -84,10 +83,10 @@ def _decide_for_batch(
         return None  # it is skipped already, so there is nothing to add
 
     # `poison_frame` is the signature of the error that led to the latest quarantine, as in "ValueError at data.py:10".
-    has_error_of_skipped_batch = job.spent.poison_frame == batch_failure_signature(job, failure)
+    has_error_of_skipped_batch = job.spent.poison_frame == batch_failure_signature(failure)
     if has_error_of_skipped_batch and not _passed_quarantined_step(job, failure):
         reason = (
-            f"{_name_cause(failure)}: the next batch failed in the same way ({batch_failure_signature(job, failure)}), "
+            f"{_name_cause(failure)}: the next batch failed in the same way ({batch_failure_signature(failure)}), "
             "so no batch stays skipped"
         )
         return QuarantineDecision(reason, data_to_unquarantine=tuple(job.quarantined))
@@ -133,7 +132,7 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
     is_repeated = strikes >= data.quarantine_after
     # The step just before was skipped, and this step keeps failing or has the same error, so the skip has not helped.
     if any_batch_at(step - 1) in job.quarantined and (
-        is_repeated or job.spent.poison_frame == batch_failure_signature(job, failure)
+        is_repeated or job.spent.poison_frame == batch_failure_signature(failure)
     ):
         cause = f"{_name_cause(failure)}: step {step} failed too, after step {step - 1} was skipped"
         return _lift_step(job, step - 1, cause)
@@ -165,8 +164,7 @@ def describe_effect(failure: Failure) -> str:
 
 def _fails_while_skipping(job: Job, failure: Failure, verdict: Verdict) -> bool:
     """Return whether a skipped step has raised twice, as in a callback that needs its gradients."""
-    # Before V7, such a failure did not lift the quarantine.
-    is_skipped = job.policy >= Policy.V7 and any_batch_at(failure.step or 0) in job.quarantined
+    is_skipped = any_batch_at(failure.step or 0) in job.quarantined
     is_in_step = failure.kind is FailureKind.RAISED and failure.phase in {"step", "first_step"}
     # An ECHO is an error that only reports a lost peer.
     is_own_error = failure.failed_read is None and root_cause_weight(failure) is not Weight.ECHO
@@ -203,13 +201,13 @@ def has_saved_after(job: Job, step: int) -> bool:
     return by_script or any(saved.step > step for saved in job.checkpoints)
 
 
-def step_before_lifted(job: Job, lifted: tuple[str, ...]) -> int | None:
+def step_before_lifted(lifted: tuple[str, ...]) -> int | None:
     """Return the step that a resume goes back to, because later states count a step that was skipped in vain.
 
-    None means the newest state: no framework's step has been lifted, or the job follows the rules from before V7.
+    None means the newest state: no framework's step has been lifted.
     """
     # `is_ordinal_id` recognizes the name of a framework's step, such as s001840, and `ordinal_of` returns its number.
-    if job.policy < Policy.V7 or not lifted or not is_ordinal_id(lifted[-1]):
+    if not lifted or not is_ordinal_id(lifted[-1]):
         return None
     return ordinal_of(lifted[-1]) - 1
 

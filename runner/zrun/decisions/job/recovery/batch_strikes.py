@@ -13,7 +13,6 @@ from zrun.core.diagnosis.gpu_memory import Filler, find_fillers, parse_figures
 from zrun.core.errors import CheckpointError
 from zrun.decisions.advice.full_gpu import find_gpu_steps
 from zrun.decisions.job.state import AttemptRecord, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 
 _FAILED_SAVE: Final = f"{CheckpointError.__module__}.{CheckpointError.__name__}"
@@ -50,9 +49,9 @@ def is_in_framework_step(failure: Failure) -> bool:
 def _may_come_from_batch(job: Job, failure: Failure) -> bool:
     """Return whether the batch's content can have caused this kind of failure."""
     # zrun raises this after its save has ended, so the phase is that of the step again.
-    if job.policy >= Policy.V9 and failure.exception == _FAILED_SAVE:
+    if failure.exception == _FAILED_SAVE:
         return False
-    if not _is_device_failure(job, failure):
+    if not _is_device_failure(failure):
         return failure.kind is FailureKind.RAISED and failure.batch_is_suspect
     if failure.code == ErrorCode.DEVICE_ERROR:
         return failure.batch_is_suspect
@@ -64,35 +63,32 @@ def _may_come_from_batch(job: Job, failure: Failure) -> bool:
     return failure.growth is None and not fillers & {Filler.GROWTH, Filler.OTHER_PROCESS}
 
 
-def _is_device_failure(job: Job, failure: Failure) -> bool:
-    """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort.
-
-    A job's `policy` is the version of its rules. Before V8, such a failure was compared by its exception and line.
-    """
-    return job.policy >= Policy.V8 and failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
+def _is_device_failure(failure: Failure) -> bool:
+    """Return whether the device has failed. That shows at a varying line, as one of several exceptions or an abort."""
+    return failure.code in {ErrorCode.DEVICE_ERROR, ErrorCode.DEVICE_OOM}
 
 
 def count_strikes(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
-    recorded_strikes = job.spent.batch_strikes.get(strike_key(job, failure), 0)
+    recorded_strikes = job.spent.batch_strikes.get(strike_key(failure), 0)
     # The 1 is this failure, which job/end.py records only after the decision.
     return recorded_strikes + 1 + _unlocated_strike(job, attempt, failure)
 
 
-def strike_key(job: Job, failure: Failure) -> str:
+def strike_key(failure: Failure) -> str:
     """Return the key under which this failure's strikes are counted: `batch@rank`, or a framework's `step@error`.
 
     A repeat of the failure must get the same key. So a framework's key omits the batch's id, which a random
     augmentation may change. It omits the rank too, since either of two failing ranks may raise first.
     """
     if is_in_framework_step(failure):
-        error = failure.code if _is_device_failure(job, failure) else failure.exception
+        error = failure.code if _is_device_failure(failure) else failure.exception
         return f"{any_batch_at(failure.step or 0)}@{error}"
     return f"{failure.batch}@{failure.rank}"
 
 
-def batch_failure_signature(job: Job, failure: Failure) -> str:
+def batch_failure_signature(failure: Failure) -> str:
     """Return a signature, such as `ValueError at data.py:10`, that is equal for batches that fail in the same way."""
-    if _is_device_failure(job, failure):
+    if _is_device_failure(failure):
         return failure.code
     return f"{failure.exception} at {failure.where}"
 
@@ -128,10 +124,8 @@ def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) 
     is_quarantine_enabled = job.spec.data.quarantine_after and job.spec.data.max_quarantined
     if not is_quarantine_enabled:
         return False
-    is_located = (
-        job.policy >= Policy.V8 and failure.device_error_steps is not None and failed_in_step(job, attempt, failure)
-    )
-    return is_located and strike_key(job, failure) not in job.spent.batch_strikes
+    is_located = failure.device_error_steps is not None and failed_in_step(job, attempt, failure)
+    return is_located and strike_key(failure) not in job.spent.batch_strikes
 
 
 def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int:
@@ -147,7 +141,7 @@ def _unlocated_strike(job: Job, attempt: AttemptRecord, failure: Failure) -> int
     if previous_failure is None or previous_failure.rank != failure.rank:  # another rank has read other samples
         return 0
     # A failure that already has its own strike must not be counted twice.
-    if strike_key(job, previous_failure) in job.spent.batch_strikes:
+    if strike_key(previous_failure) in job.spent.batch_strikes:
         return 0
     return int(_includes(previous_failure.device_error_steps, failure.step))
 

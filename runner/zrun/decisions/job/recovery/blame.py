@@ -28,7 +28,6 @@ from zrun.decisions.job.recovery.requests import asks_for_restarts
 from zrun.decisions.job.recovery.sample_quarantine import awaits_next_strike, decide_for_samples
 from zrun.decisions.job.recovery.start_errors import describe_start_error
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, root_cause_weight
 from zrun.decisions.root_cause.signature import EXTERNAL_SIGNALS
 from zrun.decisions.root_cause.verdict import Verdict
@@ -68,10 +67,9 @@ def assign_blame(job: Job, attempt: AttemptRecord, incident: Incident, verdict: 
 
     Outages, broken hardware and the user's `restart.rules` have been dealt with before.
     """
-    # The history has an `Occurrence` for each attempt that this error has ended, oldest first. Before V8, attempts
-    # were not compared, so the rules that need a history do not apply.
+    # The history has an `Occurrence` for each attempt that this error has ended, oldest first.
     history = []
-    if job.policy >= Policy.V8 and verdict.failure is not None:
+    if verdict.failure is not None:
         history = find_occurrences(job, verdict.failure)
 
     # A sample or batch is proposed for quarantine once it has ended enough attempts, its *strikes*.
@@ -159,7 +157,7 @@ def _judge_several_ranks(job: Job, occurrences: list[Occurrence]) -> Blame | Non
         return _blame_bug(f"{reason}, and a retry failed at the same step", occurrences)
 
     # But a job that has never finished a step has nothing to lose, and fails at once.
-    has_asked_for_restarts = asks_for_restarts(job, occurrences[-1].incident.verdict, formerly_by_policy=True)
+    has_asked_for_restarts = asks_for_restarts(job, occurrences[-1].incident.verdict)
     if is_script_exception(evidence) and is_in_first_step(job, evidence.failure) and not has_asked_for_restarts:
         return Blame(Culprit.BUG, f"{reason} in the job's first step, so it is not retried")
     return Blame(Culprit.CHANCE)
@@ -201,7 +199,7 @@ def _has_repeated_without_progress(job: Job, attempt: AttemptRecord, incident: I
         return False
 
     # Unexplained hangs all look alike, so a second one proves no bug.
-    is_inconclusive = may_be_coincidence(verdict.failure) or is_unexplained_hang(job, attempt, incident)
+    is_inconclusive = may_be_coincidence(verdict.failure) or is_unexplained_hang(attempt, incident)
     # `same_as` is the signature of a failure, and `job.spent` has that of the previous one.
     return verdict.same_as == job.spent.same_as and not is_inconclusive
 

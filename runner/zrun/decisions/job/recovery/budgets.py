@@ -8,7 +8,6 @@ from zrun.core.states import UNCHARGED, FaultClass
 from zrun.decisions.job.recovery.blame import INFRASTRUCTURE_FAULTS, made_progress
 from zrun.decisions.job.recovery.decision import Decision
 from zrun.decisions.job.state import AttemptRecord, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import DEFAULT_BACKOFF, Backoff, Restart
 
@@ -67,8 +66,7 @@ def charge_restart_budgets(job: Job, attempt: AttemptRecord, verdict: Verdict, d
     # Later attempts wait for the GPU in these steps, to find the one that causes a device error.
     spent.sync_steps = decision.sync_steps or spent.sync_steps
     # After an attempt has run out of host memory, as opposed to GPU memory, zrun holds none in later attempts.
-    # Jobs that were journaled before version 3 of the rules must replay without this.
-    if job.policy >= Policy.V3 and verdict.fault is FaultClass.OOM:
+    if verdict.fault is FaultClass.OOM:
         spent.host_oom |= verdict.failure is None or verdict.failure.code != ErrorCode.DEVICE_OOM
 
     # A `move` puts ranks on another node, to show whether their failure follows them.

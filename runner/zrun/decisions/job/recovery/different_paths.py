@@ -2,7 +2,7 @@
 
 Ranks take *different paths* if they run different code and so call different collectives, as with an all-reduce under
 `if rank == 0`. A retry from step 1 would repeat all the work, most likely to reach the same disagreement. A retry that
-may resume is cheap, and is still made. Before V8, both were made.
+may resume is cheap, and is still made.
 
 The job also ends if the ranks part right after the script's first save, since each save would then cost a restart.
 """
@@ -13,7 +13,6 @@ from zrun.core.resume_point import Obstacle
 from zrun.decisions.job.recovery.requests import asks_for_restarts
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.disagreement import ranks_disagree
 
 _NO_RESUME: Final = frozenset({Obstacle.NO_CHECKPOINT, Obstacle.IGNORED, Obstacle.NOT_ACCEPTED})
@@ -22,11 +21,11 @@ _NO_RESUME: Final = frozenset({Obstacle.NO_CHECKPOINT, Obstacle.IGNORED, Obstacl
 
 def reason_not_to_start_over(job: Job, incident: Incident) -> str:
     """Return why this incident is not retried, or "" if the rule does not apply or the user has asked for restarts."""
-    if job.policy < Policy.V8 or asks_for_restarts(job, incident.verdict, formerly_by_policy=True):
+    if asks_for_restarts(job, incident.verdict):
         return ""
     if _is_proved_disagreement(incident) and _would_start_over(job):
         return "not retried: a restart would train from step 1, and the ranks would probably disagree again"
-    if job.policy >= Policy.V9 and _is_proved_disagreement(incident) and _has_ended_at_first_save(job):
+    if _is_proved_disagreement(incident) and _has_ended_at_first_save(job):
         return "not retried: the ranks disagreed right after the script's first save, and probably would after each"
     return ""
 

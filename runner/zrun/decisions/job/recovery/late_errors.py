@@ -17,7 +17,6 @@ from zrun.decisions.job.recovery.error_patterns import Occurrence, is_script_exc
 from zrun.decisions.job.recovery.requests import asks_for_restarts
 from zrun.decisions.job.recovery.restart_rules import first_match
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, LateError
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.signature import failure_signature
 from zrun.decisions.transitions import Stage
 from zrun.spec.job import JobSpec
@@ -43,7 +42,7 @@ def is_stopped_undecided(job: Job) -> bool:
     A preemption does not count, since it may leave no time to put the files back.
     """
     attempt = job.latest_attempt
-    if attempt is None or attempt.late_error is None or job.policy < Policy.V11:
+    if attempt is None or attempt.late_error is None:
         return False
     is_stopped = job.stage is Stage.STOPPING and job.pending_stop is not None and job.pending_stop.what != "preempt"
     return is_stopped and _is_undecided(attempt, attempt.late_error)

@@ -10,7 +10,6 @@ that applies to this fault. zrun then makes the restarts that it would otherwise
 from zrun.core.states import FaultClass
 from zrun.decisions.job.recovery.restart_rules import first_match, first_match_of_class
 from zrun.decisions.job.state import AttemptRecord, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.verdict import Verdict
 
 Cause = Verdict | FaultClass | None
@@ -28,17 +27,11 @@ def find_requested_attempt(job: Job, number: int) -> int:
     return number if previous is None or previous.is_next_requested else previous.requested_attempt
 
 
-def asks_for_restarts(job: Job, cause: Cause, *, formerly_by_policy: bool = False) -> bool:
-    """Return whether the job asks for a restart after `cause`.
-
-    Before V11, the cause did not matter. Any limit then asked for restarts, and for the callers that pass
-    `formerly_by_policy`, so did any other policy than `auto`, which `restart.args` and every rule imply.
-    """
+def asks_for_restarts(job: Job, cause: Cause) -> bool:
+    """Return whether the job asks for a restart after `cause`."""
     if job.spec is None:
         return False
     restart = job.spec.restart
-    if job.policy < Policy.V11:
-        return restart.policy != "auto" if formerly_by_policy else restart.is_requested
     if cause is None:
         return restart.is_requested_for(None)
 

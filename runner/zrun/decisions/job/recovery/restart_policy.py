@@ -29,7 +29,6 @@ from zrun.decisions.job.recovery.suspect_nodes import (
     find_faulty_new_nodes,
 )
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import short_type
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.spec.job import JobSpec
@@ -70,8 +69,7 @@ def _would_restart_alone(job: Job, cause: Cause) -> bool:
 
 
 def _is_max_restarts_zero(job: Job) -> bool:
-    """Return whether `max_restarts` is 0. Before V3, that still allowed the restarts that have no limited budget."""
-    return job.policy >= Policy.V3 and job.spec is not None and job.spec.restart.max_restarts == 0
+    return job.spec is not None and job.spec.restart.max_restarts == 0
 
 
 def decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
@@ -111,7 +109,7 @@ def _decide(job: Job, attempt: AttemptRecord, incident: Incident) -> Decision:
     if incident.suspected is not None and verdict.fault is FaultClass.HANG and spec.watchdog.on_hang == "stop":
         return Decision(restart=False, reason="watchdog.on_hang is stop")
 
-    if final_decision := _decide_for_final_error(job, spec, incident, verdict):
+    if final_decision := _decide_for_final_error(spec, incident, verdict):
         return final_decision
     return _decide_by_settings(job, spec, attempt, incident, verdict)
 
@@ -218,7 +216,7 @@ def _decide_for_refusal(job: Job, attempt: AttemptRecord, incident: Incident) ->
     return Decision(restart=True, reason=f"{plan}this uses no restart", is_exempt_from_limits=True)
 
 
-def _decide_for_final_error(job: Job, spec: JobSpec, incident: Incident, verdict: Verdict) -> Decision | None:
+def _decide_for_final_error(spec: JobSpec, incident: Incident, verdict: Verdict) -> Decision | None:
     """Fail the job if its error is one that another attempt would not fix, whatever `restart.rules` say."""
     if verdict.failure is not None and verdict.failure.code == ErrorCode.RESUME_RISK:
         why = "checkpoint.strict is set" if spec.checkpoint.strict else "the resume would be wrong again"
@@ -230,7 +228,7 @@ def _decide_for_final_error(job: Job, spec: JobSpec, incident: Incident, verdict
         return Decision(restart=False, reason="not retried: zrun restarts a command's launches, but not the command")
     if _has_code(incident, ErrorCode.LAUNCHER_PER_RANK):
         return Decision(restart=False, reason="not retried: each rank would start a whole training")
-    if job.policy >= Policy.V2 and verdict.failure is not None and short_type(verdict.failure) == "BdbQuit":
+    if verdict.failure is not None and short_type(verdict.failure) == "BdbQuit":
         hint = "remove the breakpoint, or get its prompt in a terminal, or with `zrun launch --detach` and `zrun debug`"
         return Decision(restart=False, reason="not retried: the debugger was quit or had no input", hint=hint)
     return None

@@ -27,7 +27,6 @@ from zrun.decisions.job.recovery.script_saves import (
     use_of_script_save,
 )
 from zrun.decisions.job.state import Job
-from zrun.decisions.policy import Policy
 from zrun.spec.job import JobSpec
 from zrun.wire.report import Protection
 
@@ -113,7 +112,7 @@ def find_state(job: Job, snapshot_step: int | None) -> ResumePoint | None:
         return None
     # A Session takes snapshots even with `checkpoint.resume: never`. But a restart loads nothing until the job's next
     # checkpoint has turned `job.resume` into "auto".
-    if job.resume == "never" and job.policy >= Policy.V9:
+    if job.resume == "never":
         return None
     missing = _name_missing(job, _NOT_IN_STATE)
     # After a rollback, each attempt goes back to that step again, until the job has committed a new checkpoint.

@@ -13,7 +13,6 @@ from zrun.core.diagnosis.failure import Failure
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.states import FaultClass
 from zrun.decisions.job.state import Incident, Job
-from zrun.decisions.policy import Policy
 
 _FAULTS_INSIDE_RANKS: Final = frozenset({FaultClass.HANG, FaultClass.CRASH, FaultClass.OOM, FaultClass.DISK})
 
@@ -29,9 +28,6 @@ def step_to_save(job: Job, incident: Incident) -> int | None:
     if incident.fault is FaultClass.REFUSAL:
         return job.spent.save_at  # zrun itself has declined to resume, which is no error of the script
 
-    # Before V6, only the rank that had raised was considered.
-    if job.policy < Policy.V6:
-        return cause.boundary
     # A rank that is stuck in an earlier step would never join the save.
     finished_steps = [_last_finished(failure) for failure in incident.failures if failure.step]
     return min([cause.boundary, *finished_steps]) or None  # at step 0 there is nothing to save
@@ -45,7 +41,7 @@ def _last_finished(failure: Failure) -> int:
 def ended_in_retry_save(job: Job, incident: Incident) -> bool:
     """Return whether the attempt hung or failed in the save that an earlier exception had led to."""
     verdict = incident.verdict
-    if job.policy < Policy.V6 or job.spent.save_at is None or verdict is None:
+    if job.spent.save_at is None or verdict is None:
         return False
     # The save is not to blame for a fault from outside the ranks, or for the earlier exception coming again.
     if verdict.fault not in _FAULTS_INSIDE_RANKS or verdict.same_as == job.spent.same_as:

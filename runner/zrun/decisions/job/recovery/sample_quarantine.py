@@ -133,7 +133,7 @@ def _find_disproved(job: Job, incident: Incident) -> list[BadSample]:
         return []
 
     # Unlike `same_as`, this signature leaves out the message, which may name another file for each sample.
-    is_same_error = spent.poison_frame == batch_failure_signature(job, cause)
+    is_same_error = spent.poison_frame == batch_failure_signature(cause)
     nothing_is_readable = is_same_error and all(read["spare"] is None for read in reads)
     is_disproved = nothing_is_readable or any(read["is_substitute"] for read in reads)
     if not is_disproved:

@@ -16,7 +16,6 @@ from zrun.core.strings.formatting import format_duration
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.state import AttemptRecord, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import TRAINING
 
 _LATENESS: Final = 1.25
@@ -52,8 +51,6 @@ def next_save_wait_s(context: EventContext, within_s: float) -> float:
 
     interval_s = job.script_save.save.next_s
     wait_s = began_at + _LATENESS * interval_s + _REPORT_S - context.now
-    if job.policy < Policy.V9:
-        return wait_s if 0 < wait_s <= within_s / 2 else 0.0
 
     available_s = within_s - min(within_s / 2, _MAX_EXIT_S)
     if wait_s <= 0 or began_at + _with_margin(interval_s) - context.now > available_s:
@@ -71,7 +68,7 @@ def _interval_began_at(job: Job) -> float | None:
     if last.attempt == attempt.number:
         return job.script_saved_at
     # An attempt that has resumed from that save has a whole interval to go.
-    return attempt.started_at if job.policy >= Policy.V9 and attempt.resumed_step == last.save.step else None
+    return attempt.started_at if attempt.resumed_step == last.save.step else None
 
 
 def _with_margin(interval_s: float) -> float:

@@ -11,7 +11,6 @@ from zrun.core.diagnosis.risks import NEWEST
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.state import AttemptRecord, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.transitions import LEAVING, Stage
 from zrun.decisions.views.schema import SavedStatus
 
@@ -72,14 +71,14 @@ def handle_script_save(context: EventContext, event: ScriptSaved) -> None:
     job.script_origin = event.save.origin or job.script_origin
     if event.save.step > job.best_saved_step and not event.save.is_export:  # an export lacks the optimizer's state
         job.best_saved_step = event.save.step
-        # Since V7, a newer save counts as progress, even if an earlier attempt had trained further.
-        if job.policy >= Policy.V7 and job.latest_attempt is not None and event.attempt == job.attempt:
+        # A newer save counts as progress, even if an earlier attempt had trained further.
+        if job.latest_attempt is not None and event.attempt == job.attempt:
             job.latest_attempt.has_newer_save = True
 
     # A script that is exiting announces no next save. A signal would only turn its own end into a preemption.
-    is_exiting = job.policy >= Policy.V9 and not event.save.next_s and not event.save.obeys
+    is_exiting = not event.save.next_s and not event.save.obeys
     if job.pending_stop is not None and not is_exiting:
-        if job.policy >= Policy.V9 and job.stage in LEAVING and job.pending_stop.hold_s:
+        if job.stage in LEAVING and job.pending_stop.hold_s:
             context.attribute_time(Stage.RUNNING)  # the script has trained throughout the wait
         job.pending_stop = replace(job.pending_stop, hold_s=0.0)
 

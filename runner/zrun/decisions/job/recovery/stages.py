@@ -5,10 +5,9 @@ output and its side effects, and its work may take any time. So until its first 
 """
 
 from zrun.decisions.job.state import Job
-from zrun.decisions.policy import Policy
 
 
 def is_stage_before_training(job: Job) -> bool:
-    if job.policy < Policy.V9 or job.spec is None or not job.spec.is_stage:
+    if job.spec is None or not job.spec.is_stage:
         return False
     return not any(attempt.completed or attempt.last_step for attempt in job.attempts)

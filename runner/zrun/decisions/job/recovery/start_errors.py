@@ -9,7 +9,6 @@ from typing import Final
 from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.states import FaultClass
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
-from zrun.decisions.policy import Policy
 from zrun.decisions.root_cause.classify import root_cause_weight, short_type
 from zrun.decisions.root_cause.excerpt import raised_by_import
 from zrun.decisions.root_cause.verdict import Verdict
@@ -64,8 +63,6 @@ def _failed_while_loading(job: Job, attempt: AttemptRecord, failure: Failure) ->
 
     Other errors do not qualify, because a script without steps may have been working for hours.
     """
-    if job.policy < Policy.V3:  # the journal of an older job must replay without this rule
-        return False
     has_stepped = job.best_step or attempt.completed or attempt.first_step
     has_earlier_start = any(other.started_at is not None for other in job.attempts if other is not attempt)
     if has_stepped or has_earlier_start:
@@ -91,8 +88,7 @@ def _raised_by_all(job: Job, attempt: AttemptRecord, incident: Incident, failure
     if failure.step or failure.phase not in _PHASES_BEFORE_STEPS:
         return False
     # A plain loop still reports the phase "setup" during step 1. A failure whose `data` names a batch was in that step.
-    # The journal of a job from before policy V8 must replay without this rule.
-    if job.policy >= Policy.V8 and failure.data is not None:
+    if failure.data is not None:
         return False
 
     # Count only failures of the same weight: a rank that has merely lost its connection to the failed one has another.

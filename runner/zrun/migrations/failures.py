@@ -6,26 +6,11 @@ The patterns describe that release's messages. Never update them.
 import re
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.decisions.events import RankEnded
-from zrun.decisions.policy import Policy
 
 _NOT_RESTORABLE: Final = re.compile(
     r"does not fit|none is valid|none valid|another (run|job)|there is no checkpoint in", re.IGNORECASE
 )
-
-
-def with_error_codes(event: RankEnded, policy: Policy) -> RankEnded:
-    """Convert the failures that an old coordinator journaled or an old agent reported."""
-    # A failure stays as it is if both are newer than 0.1.0: the coordinator (V2 or later), and the agent (a "code").
-    failures = [
-        failure if policy >= Policy.V2 and "code" in failure else upgrade_failure(failure) for failure in event.failures
-    ]
-    if policy < Policy.V6:  # its coordinator ignored this field of a newer agent
-        failures = [failure | {"outage": None} for failure in failures]
-    return replace(event, failures=failures)
 
 
 def upgrade_failure(failure: dict[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,14 @@
+"""Turns a journaled event of an earlier release into the one that this release would have journaled."""
+
+from msgspec.structs import replace
+
+from zrun.decisions.events import Event, RankEnded
+from zrun.migrations.failures import upgrade_failure
+
+
+def upgrade_event(event: Event) -> Event:
+    """Return the event in today's form. One that has that form already stays as it is."""
+    if isinstance(event, RankEnded):
+        failures = [failure if "code" in failure else upgrade_failure(failure) for failure in event.failures]
+        return replace(event, failures=failures)
+    return event
