@@ -32,8 +32,7 @@ _VARIABLES_PAGE = Path(__file__).parents[2] / "docs/reference/environment.md"
 
 def facts():
     found = {*_routes(), *_command("zrun", cli), *(f"job.yaml {path}" for path in paths())}
-    exported = [f"{package}:{name}" for package in PACKAGES for name in pkgutil.resolve_name(package).__all__]
-    for path in (*exported, *LAZY_CLASSES):
+    for path in (*exported_names(), *LAZY_CLASSES):
         found.update(_exported(path))
     for name in (*COMMANDS, *ALIASES):
         found.update(_command(f"zrun {name}", cli.get_command(None, name)))
@@ -48,6 +47,10 @@ def facts():
     documented = re.findall(r"ZRUN_\w+", _VARIABLES_PAGE.read_text())
     found.update(f"variable {name}" for name in documented if name in vars(env).values())
     return found
+
+
+def exported_names():
+    return [f"{package}:{name}" for package in PACKAGES for name in pkgutil.resolve_name(package).__all__]
 
 
 def response_keys():

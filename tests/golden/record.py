@@ -8,7 +8,7 @@ import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
-from tests.golden import answers, commands, entry_points, failures, formats, histories, interface, runs, shown, upgrades
+from tests.golden import answers, commands, failures, formats, histories, interface, runs, shown, upgrades
 from tests.golden.records import jobs
 
 from zrun.decisions.job.machine import JobMachine
@@ -48,7 +48,6 @@ def main(parts):
         if part == "interface":
             (target / "interface.txt").write_text(as_lines(interface.facts()))
             (target / "response-keys.txt.xz").write_bytes(lzma.compress(as_lines(interface.response_keys()).encode()))
-            (target / "entry-points.txt").write_text(as_lines(entry_points.of_commit("HEAD")))
         elif part == "formats":
             (target / "formats.jsonl").write_text("".join(f"{json.dumps(sample)}\n" for sample in formats.record()))
         elif part == "histories":

@@ -1,6 +1,8 @@
 """Programs written against an earlier release keep working."""
 
+import importlib
 import lzma
+import pkgutil
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,18 @@ def test_nothing_public_was_removed_or_changed():
     }
     assert released
     assert sorted(released - interface.facts()) == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("path", [*interface.exported_names(), *interface.LAZY_CLASSES])
+def test_a_public_name_is_the_object_that_its_module_defines(path):
+    """A copy would break `isinstance` and `except`."""
+    value = pkgutil.resolve_name(path)
+    assert value.__name__ == path.partition(":")[2]
+    if path in interface.LAZY_CLASSES:  # a function makes it
+        assert pkgutil.resolve_name(path) is value
+    else:
+        assert getattr(importlib.import_module(value.__module__), value.__name__) is value
 
 
 def test_no_route_has_lost_a_key_of_its_answer():

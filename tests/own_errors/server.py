@@ -29,7 +29,7 @@ def main():
         packages.append(adapter)
     modules = [module for package in packages for module in _modules_of(package)]
     if framework:  # Trainer and Lightning are not saved in a script that has imported Session
-        modules = [module for module in modules if not module.startswith(("zrun.state.session", "zrun.worker.session"))]
+        modules = [module for module in modules if not module.startswith("zrun.state.session")]
     fork_server.preload(modules)
     shorten_search_for_hooks()
     fork_server.serve(socket.socket(fileno=int(sys.argv[1])))()

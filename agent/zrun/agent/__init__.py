@@ -22,7 +22,6 @@ shim, which cleans up after them even if the agent dies. Start with decisions/no
     run_storage.py    reaches the run directory without blocking the loop
     notices.py        reads a scheduler's reason for an eviction
     node_command.py   applies this node's own torchrun-style command to the job
-    keeper.py         forwards the shim's entry point of zrun 0.1.0
 
 The code inside a rank is in zrun.worker, and in the layers that begin with zrun.watch.
 """

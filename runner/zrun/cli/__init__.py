@@ -6,6 +6,4 @@
     dashboard/      the read-only server of `zrun dashboard`
     housekeeping/   deletes and bundles the files of past runs
     takeover.py     the process that runs one launch of a user's command as a job, which takeover_request.py builds
-
-streams/, supervisor/ and over_ssh.py only forward the entry points of earlier releases.
 """

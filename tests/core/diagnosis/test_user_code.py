@@ -19,7 +19,7 @@ CODE = UserCode(("/home/u/project/",), ("/opt/zrun/agent/zrun/worker/",))
         ("/home/u/project/lib/model.py", True),
         ("/home/u/other/module.py", True),
         ("train.py", True),
-        ("/home/u/project/runs/toy-1/rank-path/zrun/worker/session/session.py", False),
+        ("/home/u/project/runs/toy-1/rank-path/zrun/state/session/session.py", False),
         ("/home/u/project/.venv/lib/python3.11/site-packages/torch/nn/linear.py", False),
         ("/home/u/project/.venv/lib/python3.11/json/decoder.py", False),
         ("/usr/lib/python3/dist-packages/yaml/reader.py", False),

@@ -1,6 +1,0 @@
-"""Forwards to zrun.agent.shim.main, for zrun 0.1.0 processes that keep running during an upgrade."""
-
-import runpy
-
-if __name__ == "__main__":
-    runpy.run_module("zrun.agent.shim.main", run_name="__main__", alter_sys=True)

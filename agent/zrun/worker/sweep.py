@@ -1,6 +1,0 @@
-"""Forwards to zrun.worker.link_benchmark, for zrun 0.1.0 processes that keep running during an upgrade."""
-
-import runpy
-
-if __name__ == "__main__":
-    runpy.run_module("zrun.worker.link_benchmark", run_name="__main__", alter_sys=True)

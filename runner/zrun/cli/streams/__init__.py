@@ -1,1 +1,0 @@
-"""Forwards a `python -m` target of earlier releases."""

@@ -1,1 +1,0 @@
-"""Forwards `python -m` targets of earlier releases."""

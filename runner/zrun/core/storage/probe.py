@@ -1,6 +1,0 @@
-"""Forwards to zrun.formats.checkpoint.probe, for older zrun processes that keep running during an upgrade."""
-
-import runpy
-
-if __name__ == "__main__":
-    runpy.run_module("zrun.formats.checkpoint.probe", run_name="__main__", alter_sys=True)
