@@ -23,19 +23,13 @@ PAGES_BESIDE_THE_CODE = [
     "tests/golden/README.md",
     "tests/null_gpu/README.md",
 ]
-REDIRECTS = [
-    str(page.relative_to(ROOT))
-    for page in (ROOT / "docs").rglob("*.md")
-    if page.read_text().startswith("This page has moved")
-]
-"""The messages of earlier releases name these files. The site does not need them."""
 
 project = "zrun"
 release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 extensions = ["myst_parser"]
 root_doc = "README"
 include_patterns = ["README.md", "docs/**", *PAGES_BESIDE_THE_CODE]
-exclude_patterns = [".*", "dist", "runs", *REDIRECTS]
+exclude_patterns = [".*", "dist", "runs"]
 myst_heading_anchors = 4
 highlight_language = "text"
 smartquotes = False  # it would turn the two hyphens of an option into a dash

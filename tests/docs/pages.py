@@ -27,8 +27,3 @@ def links(page):
 def anchors(page):
     headings = re.findall(r"^#+ (.+)", prose(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def is_redirect(page):
-    """Whether the page only links to its successor. It stays because a message of some release names it."""
-    return page.read_text().startswith("This page has moved")

@@ -6,7 +6,6 @@ import signal
 
 import pytest
 from tests.clusters.conftest import slurm  # noqa: F401 - a fixture
-from tests.docs.pages import is_redirect
 from tests.docs.reader import GUIDES, ROOT, Reader, find_lines, read_steps
 from tests.e2e.hosts.conftest import Hosts
 from tests.e2e.two_agents.conftest import HEAD
@@ -17,7 +16,7 @@ ON_ONE_MACHINE = ["first-try.md", "crash.md", "hang.md", "slow-job.md"]
 
 
 def test_every_guide_is_followed_here_and_shows_output():
-    pages = sorted(page for page in GUIDES.iterdir() if not is_redirect(page))
+    pages = sorted(GUIDES.iterdir())
     with_own_test = ["session.md", "sharded-job.md", "time-limit.md", "several-nodes.md"]
     assert [page.name for page in pages] == sorted(ON_ONE_MACHINE + with_own_test)
     assert all(any(step.command and step.shown for step in read_steps(page)) for page in pages)

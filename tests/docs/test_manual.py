@@ -4,7 +4,7 @@ import re
 from unittest.mock import MagicMock
 
 from tests.docs import cli_page
-from tests.docs.pages import DOCS, FILES, ROOT, TREES, anchors, is_redirect, links
+from tests.docs.pages import DOCS, FILES, ROOT, TREES, anchors, links
 
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.main import cli
@@ -65,7 +65,7 @@ def test_links_and_anchors_resolve():
 
 def test_the_index_lists_every_page():
     index = DOCS / "README.md"
-    pages = {page for page in DOCS.rglob("*.md") if not is_redirect(page)}
+    pages = set(DOCS.rglob("*.md"))
     assert pages - {target for target, _ in links(index)} == {index}
 
 
