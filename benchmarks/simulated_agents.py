@@ -65,7 +65,7 @@ class Agent(asyncio.Protocol):
                 return
             assert head.startswith(b"HTTP/1.1 101"), head[:200]
             self._open, self._buffer = True, bytearray(rest)
-            self._send(BINARY, encode(Hello(PROTOCOL, self.node, "b1", "simulated", keeps_peers=True)))
+            self._send(BINARY, encode(Hello(PROTOCOL, self.node, "b1", "simulated")))
             self.report()
             self.joined.set_result(None)
         for kind, payload in self._frames():

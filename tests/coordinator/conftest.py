@@ -27,7 +27,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
 from zrun.spec.job import Backoff, JobSpec, Restart, Watchdog, spec_to_dict
 from zrun.wire.frames import PROTOCOL, decode_down, encode
-from zrun.wire.order import Ack, Down, Goodbye, JobConfigs, JobOrder, Leave, Order, Stacks
+from zrun.wire.order import Ack, Down, Goodbye, JobConfigs, JobOrder, Leave, Order, PeerLists, Stacks
 from zrun.wire.report import CheckpointInfo, Doing, Hello, JobReport, NodeReport, Up, Vitals
 
 UNMANAGED = {"legacy": True} if "legacy" in inspect.signature(connect).parameters else {}
@@ -183,6 +183,7 @@ class FakeAgent:
         self.vitals = Vitals()
 
     def connect(self, **hello: Any) -> "FakeAgent":
+        self.peer_lists = PeerLists()
         self.socket = connect(
             f"ws://127.0.0.1:{self.served.port}/api/agents",
             compression=None,
@@ -212,6 +213,8 @@ class FakeAgent:
             return None
         assert isinstance(frame, bytes)
         message = decode_down(frame)
+        if isinstance(message, Order):
+            message = self.peer_lists.restore(message)
         self.heard.append(message)
         if isinstance(message, Order):
             assert message.boot == self.boot

@@ -51,13 +51,14 @@ def test_an_agent_of_another_protocol_is_notified_and_may_keep_its_ranks(pair: A
         additional_headers={"Authorization": f"Bearer {pair[0].token}"},
     ):
         pass  # one that does not wait to be let in is not turned away
-    one = kit.FakeAgent(pair[0])
-    one.connect(protocol=99)
+    one = kit.FakeAgent(pair[0], "not-upgraded")
+    one.connect(protocol=4, zrun="0.10.0")
     code, why = one.closed()
     served = pair[0]
-    assert served.log().count("agent rejected") == 1
+    (rejection,) = (line for line in served.log().splitlines() if "agent rejected" in line)
+    assert "not-upgraded" in rejection
     assert (code, one.heard) == (1008, [])
-    assert why.endswith("install the same zrun on both")
+    assert why.endswith("the agent of zrun 0.10.0 protocol 4: install the same zrun on both")
 
 
 def test_a_taken_name_and_a_bad_name_get_a_goodbye_with_a_hint(pair: Any, kit: Any) -> None:

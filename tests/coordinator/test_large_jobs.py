@@ -25,15 +25,13 @@ JOB = "toy-0001"
 class LargeJob(World):
     """A running job with a spare and a checkpoint. Its nodes answer in rank order, or in the reverse."""
 
-    def __init__(self, folder, nodes, *, reverse=False, keeps_peers=True):
+    def __init__(self, folder, nodes, *, reverse=False):
         (folder / JOB).mkdir(parents=True)
         super().__init__(folder / JOB, nodes_min=nodes, nodes_max=nodes, placement=Placement(spares=1))
         self.cluster.write_queue.put = lambda *_: None  # a line for each event and order, on another thread
         names = [f"m{number:04}" for number in range(nodes + 1)]
-        self.links = {
-            name: register_connection(self.cluster, Hello(PROTOCOL, name, "b", "", [], keeps_peers)) for name in names
-        }
-        self.lists = {name: PeerLists() for name in names} if keeps_peers else None
+        self.links = {name: register_connection(self.cluster, Hello(PROTOCOL, name, "b", "")) for name in names}
+        self.lists = {name: PeerLists() for name in names}
         self.reports, self.orders, self.sent_bytes = {}, {}, 0
         schedule = self.cluster.schedule
         self.cluster.schedule = lambda: None  # with over 100 nodes, it limits itself to a tenth of the time
@@ -62,7 +60,7 @@ class LargeJob(World):
             while not link.outgoing_frames.empty():
                 self.sent_bytes += len(frame := link.outgoing_frames.get_nowait())
                 if isinstance(order := decode_down(frame), Order) and order.jobs:
-                    self.orders[name] = (self.lists[name].restore(order) if self.lists else order).jobs[JOB]
+                    self.orders[name] = self.lists[name].restore(order).jobs[JOB]
         for name in self.members:
             self.report(name, answer(self.reports[name], self.orders[name]))
 
@@ -161,12 +159,6 @@ def count_start(story, nodes, nodes_min):
 def test_the_decisions_of_a_start_take_linear_work_and_text(story, is_elastic):
     small, large = (count_start(story, nodes, nodes // 2 if is_elastic else nodes) for nodes in (128, 512))
     assert all(more <= 4.2 * less for less, more in zip(small, large, strict=True)), (small, large)
-
-
-def test_an_agent_of_an_earlier_release_gets_the_peers_with_every_order(tmp_path):
-    job = LargeJob(tmp_path, 3, keeps_peers=False)
-    save(job)
-    job.file_writer.close()
 
 
 def test_peers_are_sent_again_after_a_change_or_an_order_without_them():

@@ -139,10 +139,6 @@ def test_settings_read_back(settings: RankSettings) -> None:
     assert RankSettings.from_json(settings.to_json()) == settings
 
 
-def test_settings_of_a_newer_agent_still_start_a_rank() -> None:
-    assert RankSettings.from_json('{"seed": 3, "later": 1}') == RankSettings(seed=3)
-
-
 def test_a_failure_round_trips_and_formats_as_one_line() -> None:
     failure = Failure(1, "a", FailureKind.RAISED, 1.0, exception="ValueError", message="bad", where="d.py:10", step=61)
     assert Failure.from_dict(json.loads(json.dumps(failure.to_dict()))) == failure

@@ -24,12 +24,13 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.core.ipc.time_account import Account, Part, pack_accounts
+from zrun.formats.metrics.points import Point, Summary
 from zrun.spec.job import Backoff, JobSpec, Restart, Watchdog, spec_to_dict
 from zrun.wire.findings import Finding
 from zrun.wire.frames import encode
-from zrun.wire.metrics import BadLoss
+from zrun.wire.metrics import BadLoss, ChartData, LastLoss
 from zrun.wire.order import JobOrder, Order, Stacks
-from zrun.wire.report import CheckpointInfo, Doing, GpuReading, JobReport, MemoryCopy, NodeReport, Vitals
+from zrun.wire.report import CheckpointInfo, Doing, GpuReading, JobReport, Lines, MemoryCopy, NodeReport, Vitals
 from zrun.wire.risks import ResumeRisk
 from zrun.wire.usage import NodeUsage
 
@@ -117,6 +118,8 @@ class ActedNode(FakeAgent):
             gpu_readings=self.gpus,
         )
         assert self.socket
+        if charts := [data for job, act in self.acts.items() if (data := act.take_chart_data(job, self))]:
+            self.socket.send(encode(Lines([], 0, charts)))
         self.socket.send(encode(NodeReport(self.node, self.boot, self.serial, self.obeyed, jobs, vitals, time.time())))
 
     def _obey(self, orders: dict[str, JobOrder]) -> None:
@@ -141,6 +144,10 @@ class ActedNode(FakeAgent):
             )
 
 
+def metrics_at(step: int) -> dict[str, float]:
+    return {"loss": 2 + 3 * math.exp(-step / 160) + 0.07 * math.sin(step * 1.7), "tokens_s": 81234.5 + step % 700}
+
+
 class Act:
     """One job on one node."""
 
@@ -150,6 +157,9 @@ class Act:
         self.attempt = self.seen = self.resumed = self.collected = 0
         self.begun = 0.0
         self.frozen: int | None = None
+        self.sends_charts = True
+        self._charted = (0, 0)
+        """The attempt and the step of the last chart data."""
         self.failures: list[Failure] = []
         self.risks: list[ResumeRisk] = []
         self.bad_losses: list[BadLoss] = []
@@ -207,17 +217,22 @@ class Act:
             resumed_step=self.resumed,
             resumed_tier="memory" if self.resumed else "",
             total_steps=node.total,
-            metrics={
-                "loss": 2 + 3 * math.exp(-step / 160) + 0.07 * math.sin(step * 1.7),
-                "tokens_s": 81234.5 + step % 700,
-            }
-            if node.first == 0
-            else {},
+            metrics=metrics_at(step) if node.first == 0 else {},
             collected=self.collected,
             standbys=[300 << 20] * min(node.ranks, 8),
             memory=MemoryCopy(max(step - 1, 0), 1 << 29),
             mirrored_step=max(step - 2, 0),
         )
+
+    def take_chart_data(self, job: str, node: ActedNode) -> ChartData | None:
+        """Return the metrics of the current step, if it is new. Only rank 0 reports any."""
+        step = min(self.step(node), node.total)
+        if not self.sends_charts or node.first or self.doing is Doing.IDLE or self._charted == (self.attempt, step):
+            return None
+        self._charted = (self.attempt, step)
+        metrics = metrics_at(step)
+        point = Point(self.attempt, step, 0.0, {name: Summary.of(value) for name, value in metrics.items()})
+        return ChartData(job, self.attempt, [point], LastLoss(step, "loss", metrics["loss"]))
 
     def _accounts(self, node: ActedNode, step: int) -> bytes:
         total_s = (step - self.resumed) * node.step_s

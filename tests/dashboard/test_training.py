@@ -12,6 +12,7 @@ from zrun.formats.metrics.points import Point, Summary
 from zrun.wire.frames import encode
 from zrun.wire.metrics import BadLoss, ChartData, LastLoss
 from zrun.wire.report import GpuReading, Lines
+from zrun.wire.usage import NodeUsage, RankUsage
 
 expect.set_options(timeout=60_000)
 HIGHEST_INK = """(canvas) => {
@@ -27,16 +28,15 @@ HIGHEST_INK = """(canvas) => {
 def test_a_diverged_run_cannot_pass_for_a_healthy_one(show, open_page, tmp_path):
     node = show.nodes[0]
     for one in show.nodes:
+        one.acts[show.job].sends_charts = False
         one.acts[show.job].frozen = 4000
         one.gpus = (GpuReading(0, 0.9, 60 << 30, 80 << 30), GpuReading(1, 0.5, 40 << 30, 80 << 30))
-    node.socket.send(encode(Lines([], 0, [ChartData(show.job, 1)])))  # from now on, the latest values are not sampled
     steps = range(3000, 4001)
     spike = 3330  # not on a grid line, whose grey would hide the violet at some sub-pixel positions
     losses = [math.nan if step >= 3900 else 90.0 if step == spike else 2 + 0.3 * math.sin(step**2) for step in steps]
     points = [Point(1, step, 0.0, {"loss": Summary.of(loss)}) for step, loss in zip(steps, losses, strict=True)]
-    node.socket.send(
-        encode(Lines([], 0, [ChartData(show.job, 1, points, LastLoss(4000, "loss", math.nan), [3 << 30])]))
-    )
+    node.socket.send(encode(Lines([], 0, [ChartData(show.job, 1, points, LastLoss(4000, "loss", math.nan))])))
+    node.acts[show.job].usage = NodeUsage((RankUsage(0, 3 << 30, 0, 40, 1024),))
     node.acts[show.job].bad_losses = [BadLoss(3900, 2, "loss", "nan")]
 
     page = open_page(show, f"#/{show.job}")
@@ -59,6 +59,8 @@ def test_a_diverged_run_cannot_pass_for_a_healthy_one(show, open_page, tmp_path)
         [
             "memory per rank 3.0 GiB",
             re.compile("^memory per node"),
+            "open files per rank 40",
+            "/dev/shm per node 0 B",
             "GPU utilization 70 % (50 % to 90 %)",
             re.compile("^memory per GPU 50.0 GiB"),
         ]

@@ -29,6 +29,7 @@ WELL: dict[str, Any] = {
         "gpus_seen": 1,
     },
     "ptrace": {"scope": 1, "works": True, "why": ""},
+    "system": {"unavailable": {}, "exit_status": True},
     "shm": {"bytes": 64 << 30, "free_bytes": 60 << 30},
     "limits": {"open_files": [65536, 65536], "processes": [-1, -1], "locked_memory": [-1, -1]},
     "ports": {"tried": 60, "taken": [], "first": 20000, "last": 31999, "outgoing": [32768, 60999]},
@@ -59,7 +60,7 @@ def bad(found: list[CheckResult]) -> list[CheckResult]:
 def test_a_healthy_node_has_a_full_report_and_no_problems() -> None:
     found = judge_node("a", WELL)
     assert bad(found) == []
-    assert {one.subject for one in found} == {"python", "gpus", "shm", "limits", "ptrace", "ports", "disk"}
+    assert {one.subject for one in found} == {"python", "gpus", "shm", "limits", "ptrace", "ports", "disk", "system"}
     assert "torch 2.13.0 (CUDA 12.8, NCCL 2.27)" in found[0].text
 
 

@@ -536,7 +536,7 @@ class Agent:
     def _hello(self) -> Hello:
         self._networks = networks()
         with_secrets = [name for name, job in self._jobs.items() if job.config.secrets]
-        return Hello(PROTOCOL, self.node, self.boot, importlib.metadata.version("zrun"), with_secrets, keeps_peers=True)
+        return Hello(PROTOCOL, self.node, self.boot, importlib.metadata.version("zrun"), with_secrets)
 
     def _report(self) -> list[Up]:
         self._report_serial += 1

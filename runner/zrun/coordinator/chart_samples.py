@@ -8,16 +8,16 @@ from zrun.wire.metrics import ALL_CHARTED_NODES
 
 
 def sample_charts(cluster: Cluster, job: JobRecord) -> None:
-    """Add a sample to the job's charts. The step time, the metrics and the saves come from its first node."""
+    """Add a sample to the job's charts. The step time and the saves come from its first node."""
     current = job.state.latest_attempt
     node_entry = cluster.node_table.nodes.get(current.nodes[0]) if current else None
     report = node_entry.job(job.id) if node_entry else None
     now = cluster.clock.now()
 
     if report is None or current is None or report.attempt != current.number:
-        job.chart_series.sample(now, job.state.attempt, b"", {})  # this attempt has no heartbeats and no metrics yet
+        job.chart_series.sample(now, job.state.attempt, b"")  # this attempt has no heartbeats yet
     else:
-        job.chart_series.sample(now, job.state.attempt, report.rows, report.metrics, report.accounts)
+        job.chart_series.sample(now, job.state.attempt, report.rows, report.accounts)
         if job.state.stage is Stage.RUNNING:
             has_stood_still = job.state.attempt in job.views.standstill_watch.latest.spans
             is_stalled = has_stood_still or job.event_summary.suspected is not None

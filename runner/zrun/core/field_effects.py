@@ -111,7 +111,7 @@ def name_kinds(kinds: Script) -> str:
 
 def find_warnings(entries: list[str], kinds: Script) -> list[str]:
     """Return a warning for each of the `entries`, which are keys of EFFECTS, that does nothing for these `kinds`."""
-    effects = {entry: EFFECTS.get(entry, ALWAYS) for entry in entries}  # a newer agent may know more entries
+    effects = {entry: EFFECTS[entry] for entry in entries}
     return [
         f"{entry} has no effect on this script, because it needs {name_kinds(effect.on)}"
         for entry, effect in effects.items()

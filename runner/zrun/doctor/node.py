@@ -75,9 +75,6 @@ def _python(fact: Facts, all_facts: Facts) -> _Judgements:
 
 
 def _system(fact: Facts, _: Facts) -> _Judgements:
-    if not fact:
-        return  # an older agent does not collect this entry
-
     # This maps each kernel feature that does not work to the reason.
     missing = fact["unavailable"]
     if not missing:

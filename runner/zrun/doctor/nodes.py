@@ -76,9 +76,9 @@ def judge_node_check(result: Mapping[str, Any]) -> Iterator[CheckResult]:
         links             the pairs that fail only with each other
         bandwidths        the `nodes` and `bytes_per_s` of each measured pair
     """
-    slow = result.get("slow", {})  # an older coordinator measures no bandwidth
+    slow = result["slow"]
     bandwidth_texts: dict[str, list[str]] = {}
-    for pair in result.get("bandwidths", ()):
+    for pair in result["bandwidths"]:
         # List the measurement under both nodes of the pair.
         for node, partner in zip(pair["nodes"], reversed(pair["nodes"]), strict=True):
             bandwidth_texts.setdefault(node, []).append(f"{format_size(pair['bytes_per_s'])}/s with {partner}")

@@ -55,7 +55,7 @@ class BadLoss(msgspec.Struct, frozen=True):
     lasts_after: int | None = None
     """Set once the loss has stayed non-finite: the step of the last finite loss that the rank saw before."""
     course: LossCourse | None = None
-    """None from agents up to 0.4.0."""
+    """Journals up to 0.4.0 have not stored it."""
 
 
 class LastLoss(msgspec.Struct, frozen=True):
@@ -65,7 +65,7 @@ class LastLoss(msgspec.Struct, frozen=True):
     name: str
     value: float
     rank: int = 0
-    """Agents up to 0.6.0 do not send it."""
+    """A loss that is read back from `series.json` has the default, because that file stores no rank."""
 
     def replaces(self, other: "LastLoss | None") -> bool:
         """Whether to show this loss instead of `other`, from the same attempt.
@@ -94,8 +94,6 @@ class ChartData(msgspec.Struct, frozen=True):
     attempt: int
     points: list[Point] = []
     loss: LastLoss | None = None
-    rank_memory: list[int] = []
-    """The resident bytes of each live rank. Only older agents send it; see JobReport.usage."""
     omitted: bool = False
     """The node had more metrics than there are charts."""
 

@@ -341,7 +341,7 @@ class Examine(msgspec.Struct, frozen=True, tag="examine", tag_field="t"):
 
 
 class Goodbye(msgspec.Struct, frozen=True, tag="goodbye", tag_field="t"):
-    """Rejects an agent, for example for its version or a duplicate name. `why` includes the fix."""
+    """Rejects an agent, for an invalid or a duplicate name. `why` includes the fix."""
 
     why: str
 

@@ -442,8 +442,6 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="t"):
     """The agent's version of zrun."""
     secrets_held: list[str] = []
     """Jobs whose secrets this agent holds in memory."""
-    keeps_peers: bool = False
-    """It restores the peer lists that orders omit; see PeerLists. Agents of earlier releases do not."""
 
 
 class WarnLine(msgspec.Struct, frozen=True):

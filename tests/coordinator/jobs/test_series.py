@@ -37,7 +37,8 @@ def test_a_long_job_keeps_a_bounded_number_of_points_from_its_beginning_to_its_e
 ) -> None:
     series = Series(RunFolder(tmp_path / "gpt2-0001"), file_writer)
     for second in range(20_000):
-        series.sample(float(second), 1, rows(second + 2), {"loss": 5.0 - second / 10_000})
+        series.sample(float(second), 1, rows(second + 2))
+        report(series, second + 2, loss=5.0 - second / 10_000)
     told = series.to_dict()["columns"]
     assert MAX_POINTS / 2 <= len(told["at_s"]) <= MAX_POINTS
     assert told["step"][0] < 100
@@ -48,12 +49,11 @@ def test_a_long_job_keeps_a_bounded_number_of_points_from_its_beginning_to_its_e
 
 def test_a_late_or_missing_metric_leaves_a_gap(tmp_path: Path, file_writer: FileWriter) -> None:
     series = Series(RunFolder(tmp_path / "gpt2-0001"), file_writer)
-    series.sample(1.0, 1, b"", {})
-    series.sample(2.0, 1, rows(2), {"loss": math.nan, "note": "text"})
-    series.sample(3.0, 1, rows(3), {"loss": 2.0, "accuracy": 0.5})
+    series.sample(1.0, 1, b"")
+    report(series, 2, loss=math.nan)
+    report(series, 3, loss=2.0, accuracy=0.5)
     told = series.to_dict()["columns"]
     assert (told["loss"], told["accuracy"]) == ([None, 2.0], [None, 0.5])
-    assert "note" not in told
 
 
 def test_time_in_saves_is_counted_and_all_of_it_is_there_after_a_restart(
@@ -62,8 +62,9 @@ def test_time_in_saves_is_counted_and_all_of_it_is_there_after_a_restart(
     folder = RunFolder(tmp_path / "gpt2-0001")
     folder.root.mkdir()
     series = Series(folder, file_writer)
+    report(series, 5, loss=1.5)
     for at in (1.0, 1.25, 1.5):
-        series.sample(at, 1, rows(5, phase=Phase.SAVE), {"loss": 1.5})
+        series.sample(at, 1, rows(5, phase=Phase.SAVE))
         series.sample_saves(at, 1, [Account(0, 5, 1.0, (0.0,) * len(Part))], is_stalled=False)
     series.save(1.5, over=False)
     assert file_writer.drain(10)
@@ -115,7 +116,7 @@ def test_ranks_meet_in_one_point_and_the_latest_values_are_not_repeated(
     series = Series(RunFolder(tmp_path), file_writer)
     for loss in (1.0, 3.0):
         report(series, 5, loss=loss, at_s=7.0)
-    series.sample(2000.0, 1, rows(6), {"loss": 3.0})
+    series.sample(2000.0, 1, rows(6))
     report(series, 6, **{f"m{number}": 1.0 for number in range(2 * MAX_CHARTS)})
     told = series.to_dict()
     assert [told["columns"][name] for name in ("step", "loss", "loss:min", "loss:max")] == [
@@ -156,19 +157,19 @@ def test_the_file_of_a_release_is_read(tmp_path: Path, file_writer: FileWriter, 
 
 def test_the_speed_is_in_wall_time_and_of_the_last_half_hour_of_one_attempt(tmp_path, file_writer):
     series = Series(RunFolder(tmp_path), file_writer)
-    series.sample(0.0, 1, rows(1, step_s=0.0), {})
-    series.sample(300.0, 1, rows(2), {})
+    series.sample(0.0, 1, rows(1, step_s=0.0))
+    series.sample(300.0, 1, rows(2))
     assert series.speed_meter.steps_per_s is None
     for step in range(3, 1003):  # each reports 50 ms, takes 0.5 s, and every hundredth is followed by an evaluation
-        series.sample(300 + (step - 2) / 2 + 50 * ((step - 2) // 100), 1, rows(step), {})
+        series.sample(300 + (step - 2) / 2 + 50 * ((step - 2) // 100), 1, rows(step))
     assert series.speed_meter.steps_per_s == 1.0
     for step in range(1003, 2000):
-        series.sample(1300 + 4 * (step - 1002), 1, rows(step), {})
+        series.sample(1300 + 4 * (step - 1002), 1, rows(step))
     assert series.speed_meter.steps_per_s == 0.25
-    series.sample(6000.0, 2, b"", {})
+    series.sample(6000.0, 2, b"")
     assert series.speed_meter.steps_per_s is None
-    series.sample(6010.0, 2, rows(3000), {})
-    series.sample(6020.0, 2, rows(3050), {})
+    series.sample(6010.0, 2, rows(3000))
+    series.sample(6020.0, 2, rows(3050))
     assert series.speed_meter.steps_per_s == 5.0
 
 
@@ -177,6 +178,6 @@ def test_the_step_time_agrees_with_the_speed_if_a_callback_takes_most_of_it(tmp_
     for attempt, steps in ((1, range(4, 40, 4)), (2, range(60, 100, 4))):
         for step in steps:
             account = Account(0, step - 1, 0.25 * (step - steps[0]), (0.0,) * len(Part))
-            series.sample(0.25 * step, attempt, rows(step, step_s=0.025), {}, pack_accounts({0: account}))
+            series.sample(0.25 * step, attempt, rows(step, step_s=0.025), pack_accounts({0: account}))
     assert series.speed_meter.steps_per_s == 4.0
     assert series.to_dict()["columns"]["step_s"] == [None, *[0.25] * 8, None, *[0.25] * 9]

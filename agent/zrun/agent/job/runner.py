@@ -278,7 +278,7 @@ class JobRunner(Job):
         if attempt is None or record.plan is None or not sends_chart_data(record.plan.node_rank, record.plan.nnodes):
             return None
         data = attempt.logs.metrics.take_chart_data()
-        # While ranks run, empty data is sent too. Otherwise the coordinator would take this for an older agent.
+        # While ranks run, the newest loss is sent even without new points, since a restarted coordinator may lack it.
         return data if data.points or record.living_workers else None
 
     async def close(self) -> None:

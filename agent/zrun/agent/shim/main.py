@@ -476,7 +476,6 @@ def main() -> int:
     for name in ("--job", "--boot", "--lock"):
         parser.add_argument(name, required=True)
     parser.add_argument("--no-cgroup", action="store_true")
-    parser.add_argument("--head-start", help="ignored; an agent of an earlier release may pass it")
     parser.add_argument("--shm", default="/dev/shm")  # noqa: S108 - the standard shared memory mount
     options = parser.parse_args()
 

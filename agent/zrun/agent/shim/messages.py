@@ -1,7 +1,6 @@
 """The protocol between an agent and its shim: one JSON object per line, over a socket pair.
 
-Requests go to the shim and are tagged by `do`; messages come from it and are tagged by `said`. Keep the keys stable:
-after an upgrade, an agent that is still running starts shims of the new version. Standard library only.
+Requests go to the shim and are tagged by `do`; messages come from it and are tagged by `said`. Standard library only.
 
 A shim that serves one attempt under torchrun has this exchange:
 

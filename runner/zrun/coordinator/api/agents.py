@@ -31,7 +31,7 @@ from zrun.core.auth.workload import Workload
 from zrun.core.errors import ProtocolError
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.wire.frames import PROTOCOL, decode_up, encode
-from zrun.wire.order import Goodbye, PeerLists, Stacks, TellSecrets, Welcome
+from zrun.wire.order import Goodbye, Stacks, TellSecrets, Welcome
 from zrun.wire.profile import Profiled
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets
 
@@ -87,16 +87,19 @@ def agents_endpoint(cluster: Cluster, admission: Admission) -> ASGIApp:
 
 
 async def _handshake(cluster: Cluster, admission: Admission, socket: WebSocket) -> Link | None:
-    """Read the hello and register the node. Return None if its name was rejected with a Goodbye."""
+    """Read the hello and register the node. Return None if its protocol or its name was rejected."""
     hello = decode_up(await asyncio.wait_for(_frame(socket), HELLO_WITHIN_S))
     if not isinstance(hello, Hello):
         raise ProtocolError("the first frame must be a hello")
     # This closes the connection without a Goodbye, which would make the agent stop its ranks.
     if hello.protocol != PROTOCOL:
-        raise ProtocolError(
+        why = (
             f"this coordinator speaks protocol {PROTOCOL}, the agent of zrun {hello.zrun[:16]} "
             f"protocol {hello.protocol}: install the same zrun on both"
         )
+        cluster.log.warning("agent rejected", node=hello.node[:NODE_NAME_MAX], why=why)
+        await _close(socket, BAD_FRAME, why)
+        return None
 
     # On Kubernetes, a token may be confined to a workload, which is the pods of one job.
     workload = Workload.of(socket.scope.get(GRANT))
@@ -152,8 +155,6 @@ def register_connection(cluster: Cluster, hello: Hello) -> Link:
         old_link.close("the agent reconnected")
     link = cluster.agent_links[hello.node] = Link(hello.node, hello.boot, cluster.silence_clock.now)
     link.secrets_held = set(hello.secrets_held)
-    # An agent that remembers each attempt's list of peers need not be sent it with every order.
-    link.peer_lists = PeerLists() if hello.keeps_peers else None
 
     node_entry = cluster.node_table.nodes.get(hello.node)
     if node_entry is None:

@@ -270,7 +270,7 @@ def _worst_values_by_job(node_entry: NodeEntry, live: dict[str, int]) -> dict[st
     summaries: dict[str, RowSummary] = {}
     for job, job_report in report.jobs.items():
         if live.get(job) == job_report.attempt:
-            with contextlib.suppress(ValueError):  # the ranks of an incompatible agent get no series
+            with contextlib.suppress(ValueError):  # malformed rows get no series
                 if (summary := summarize_worst_values(job_report.rows)) is not None:
                     summaries[job] = summary
     return summaries

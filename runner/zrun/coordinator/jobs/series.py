@@ -62,8 +62,6 @@ class Series:
         self._has_uncharted_metrics = False
         self._loss: tuple[int, LastLoss] | None = None
         """The attempt that has reported the newest loss, and that loss."""
-        self._sent_attempt = 0
-        """The newest attempt for which an agent has sent chart data."""
 
         self._is_saving = False
         """Whether rank 0 was writing a checkpoint at the latest sample."""
@@ -96,18 +94,15 @@ class Series:
 
     def add_reported(self, now: float, data: ChartData) -> None:
         """Add the chart data that an agent has sent. `now` is on the clock of the job's state machine."""
-        self._sent_attempt = max(self._sent_attempt, data.attempt)
         self._has_uncharted_metrics |= data.omitted
         if data.loss is not None:
             self._take_loss(data.attempt, data.loss)
         for point in data.points:
             # In an agent's message, a point's `at` is its age, since the agent has another clock.
             self._steps.add(data.attempt, point.x, max(0.0, now - point.at), self._charted(point.values))
-        if data.rank_memory:
-            self._usage.add(data.attempt, now, now, {"rank_memory_bytes": Summary.of_all(data.rank_memory)})
         self._note_change()
 
-    def sample(self, now: float, attempt: int, rows: bytes, metrics: dict[str, Any], accounts: bytes = b"") -> None:
+    def sample(self, now: float, attempt: int, rows: bytes, accounts: bytes = b"") -> None:
         """Sample the step and its duration from the report of rank 0's node, whose `rows` may be empty."""
         self._is_saving = False
         if attempt != self._sampled_step[0]:
@@ -117,15 +112,13 @@ class Series:
         try:
             row = RankRow.unpack(rows[: ROW.size])
         except (struct.error, ValueError):
-            return  # no rank yet, or an incompatible row format
+            return  # no rank yet, or a malformed row
         self._is_saving = row.phase is Phase.SAVE
         if not row.step or (attempt, row.step) == self._sampled_step:
             return  # there is no new step
         self._sampled_step = (attempt, row.step)
 
         values = {}
-        if attempt > self._sent_attempt:  # no agent has sent chart data for this attempt
-            values = self._take_legacy_metrics(attempt, row.step, metrics)
         if (step_time := self._measure_step_time(row, unpack_accounts(accounts).get(row.rank))) is not None:
             values[_STEP_TIME] = step_time
         if row.step_s:
@@ -149,14 +142,6 @@ class Series:
         spent = account.since(earlier)
         # Each step counts once, or a single slow step would outweigh many fast ones when points are merged.
         return replace(Summary.of(spent.total_s / spent.steps), count=int(spent.steps))
-
-    def _take_legacy_metrics(self, attempt: int, step: int, metrics: dict[str, Any]) -> dict[str, Summary]:
-        """Note the loss in a report's metrics, and return those to chart. Agents of zrun 0.2.0 send no chart data."""
-        numbers = {str(name): float(value) for name, value in metrics.items() if isinstance(value, int | float)}
-        values = self._charted({name: Summary.of(value) for name, value in numbers.items()})
-        for name in filter(loss_priority, numbers):  # the priority is 0 for a metric that is no loss
-            self._take_loss(attempt, LastLoss(step, name, numbers[name]))
-        return values
 
     def sample_saves(self, now: float, attempt: int, accounts: Iterable[Account], *, is_stalled: bool) -> None:
         """Update the time spent on saves. Call after `sample`, with the time accounts of the same report."""

@@ -74,8 +74,8 @@ class Link:
 
         self.workload: Workload | None = None
         """The Kubernetes workload to which the agent's token confines it, if any."""
-        self.peer_lists: PeerLists | None = None
-        """Shortens orders by the peer lists that the agent already has. None if the agent does not keep them."""
+        self.peer_lists = PeerLists()
+        """Shortens orders by the peer lists that the agent already has."""
         self.report_count = 0
         self.frame_decoder = UpReader()
 
@@ -266,7 +266,7 @@ class OrderBook:
         if new_configs:
             link.configured_jobs |= {config.job for config in new_configs}
             link.send(JobConfigs(new_configs))
-        link.send(link.peer_lists.omit_unchanged(order) if link.peer_lists else order)
+        link.send(link.peer_lists.omit_unchanged(order))
 
         desired = self.nodes[link.node]
         desired.sent_at = now

@@ -274,4 +274,4 @@ def _unpacked(block: bytes) -> list[RankRow]:
     try:
         return unpack_rows(block)
     except ValueError:
-        return []  # an incompatible row format; the rest of the report still counts
+        return []  # malformed rows; the rest of the report still counts

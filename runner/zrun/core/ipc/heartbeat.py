@@ -227,8 +227,6 @@ class Flag(IntFlag):
     """Waiting for the next batch."""
     STOPPED_SAFE = 128
     """This rank obeyed a stop request at the stop step."""
-    BUILT_RECORDER = 256
-    """Set only by ranks of zrun 0.5.0 and earlier."""
     REPLACED = 512
     """The process has called exec. The block is not updated until zrun's worker runs in the new program."""
     MEETING = 1024

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import asdict, dataclass, field
-from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,14 +89,9 @@ class RankSettings:
     """The job asks for restarts, so it would go on after a fault without zrun too."""
 
     def to_json(self) -> str:
-        fields = asdict(self)
-        if self.rng is None:
-            del fields["rng"]  # a rank of an older library then uses its own default
-        return json.dumps(fields)
+        return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> "RankSettings":
-        """Unknown keys are ignored, so that a rank of an older library still starts."""
-        value: dict[str, Any] = json.loads(text) if text else {}
-        known = {name: value[name] for name in cls.__slots__ if name in value}
-        return cls(**known)
+        """Return the defaults for an empty text, as in a process that no agent has started."""
+        return cls(**json.loads(text)) if text else cls()

@@ -17,7 +17,7 @@ def _view(job: Job, record: BadLossRecord) -> BadLossStatus:
         saved.step for saved in job.checkpoints if saved.step < loss.step and is_engine_checkpoint(saved.path)
     ]
 
-    # `loss.course` says what has followed, such as whether the newest loss is finite. Old agents do not report it.
+    # `loss.course` says what has followed, such as whether the newest loss is finite. Old journals lack it.
     is_still_bad = record is job.bad_losses[-1] and loss.course is not None and not loss.course.finite
     return {
         "name": loss.name,

@@ -72,8 +72,7 @@ def _wait(client: Client, target: Target, profile: Profile) -> Profile:
             state_began_at = time.monotonic()
         waited_s = time.monotonic() - state_began_at
         if waited_s > (_FIRST_REPLY_S if profile.state == "asked" else _NEXT_REPLY_S):
-            hint = "it may have restarted, or be of an older release of zrun"
-            raise ZrunError(f"the agent on {profile.node} did not answer", hint)
+            raise ZrunError(f"the agent on {profile.node} did not answer", "it may have restarted; try again")
         if waited_s > _QUIET_S and announced_state != profile.state:
             announced_state = profile.state
             console.say(f"zrun: rank {profile.rank}: waiting for {_WAITS_FOR[profile.state]}")
