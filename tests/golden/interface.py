@@ -1,12 +1,19 @@
-"""The public interface as a set of one-line facts. A compatible release keeps every fact and may add more."""
+"""What the manual shows of the interface, as a set of one-line facts. A compatible release keeps each and may add more.
+
+The reference lists every route, job field, exit code, state, class of fault, name for `disable_hooks`, and option that is
+not hidden. Any other name counts if its page has it as code. If the page links to the source of a class instead, all of
+that class's public members count.
+"""
 
 import inspect
 import pkgutil
 import re
+from functools import cache
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import click
+from tests.docs.pages import DOCS, links
 
 from zrun.cli.commands.running import torchrun_form
 from zrun.cli.commands.table import ALIASES, COMMANDS
@@ -19,31 +26,31 @@ from zrun.core.hooks import table
 from zrun.core.states import FaultClass, JobState
 from zrun.restart.verify.results import Risk
 from zrun.spec.fields import paths
-from zrun.wire.order import End, Lease
-from zrun.wire.report import Doing
 
 PACKAGES = ("zrun.worker", "zrun.client", "zrun.integrations.hf", "zrun.integrations.accelerate")
-"""Everything in their `__all__` is public."""
 LAZY_CLASSES = ("zrun.integrations.lightning:ZrunCallback",)
-_GENERATED = frozenset({"__delattr__", "__eq__", "__hash__", "__repr__", "__setattr__"})
-"""The methods of any dataclass."""
-_VARIABLES_PAGE = Path(__file__).parents[2] / "docs/reference/environment.md"
+_API_PAGES = (DOCS / "reference/python-api.md", DOCS / "reference/adapters.md")
+_REFERENCE = tuple(sorted(DOCS.glob("reference/*.md")))
+_CODES_PAGE = DOCS / "reference/error-codes.md"
+_VARIABLES_PAGE = DOCS / "reference/environment.md"
 
 
 def facts():
     found = {*_routes(), *_command("zrun", cli), *(f"job.yaml {path}" for path in paths())}
     for path in (*exported_names(), *LAZY_CLASSES):
-        found.update(_exported(path))
+        if _is_shown(path.partition(":")[2], _API_PAGES):
+            found.update(_exported(path))
     for name in (*COMMANDS, *ALIASES):
         found.update(_command(f"zrun {name}", cli.get_command(None, name)))
     for name, cls in inspect.getmembers(errors, inspect.isclass):
-        if issubclass(cls, errors.ZrunError):
+        if issubclass(cls, errors.ZrunError) and _is_shown(name, _API_PAGES):
             found.update(f"{cls.__module__}:{name} is a {base.__name__}" for base in cls.__mro__[1:-2])
-    for enum in (errors.Exit, JobState, FaultClass, FailureKind, Doing, End, Lease):
-        found.update(f"{enum.__name__}.{member.name} = {member.value}" for member in enum)
+    failure_kinds = [kind for kind in FailureKind if _is_shown(kind.value, (_CODES_PAGE,))]
+    for member in (*errors.Exit, *JobState, *FaultClass, *failure_kinds):
+        found.add(f"{type(member).__name__}.{member.name} = {member.value}")
     found.update(f"zrun run --{name}" for name in torchrun_form.PARSER.names)  # it does not use click's parser
-    found.update(f"job.yaml disable_hooks {name}" for name in (*table.names(), *table.RETIRED))
-    found.update(f"code {code.value}" for code in (*ErrorCode, *Risk))
+    found.update(f"job.yaml disable_hooks {name}" for name in table.names())
+    found.update(f"code {code.value}" for code in (*ErrorCode, *Risk) if _is_shown(code.value, _REFERENCE))
     documented = re.findall(r"ZRUN_\w+", _VARIABLES_PAGE.read_text())
     found.update(f"variable {name}" for name in documented if name in vars(env).values())
     return found
@@ -64,6 +71,24 @@ def response_keys():
         for content in response.get("content", {}).values()
         for key in _keys(content.get("schema", {}), schema["components"]["schemas"], "")
     }
+
+
+@cache
+def _code_in(pages):
+    """Return the pages' code blocks and code spans."""
+    return "\n".join(code for page in pages for code in re.findall(r"(?s)```.*?```|`[^`]+`", page.read_text()))
+
+
+def _is_shown(name, pages):
+    return re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", _code_in(pages)) is not None
+
+
+def _is_member_shown(cls, name):
+    linked_files = {target for page in _API_PAGES for target, _ in links(page)}
+    is_linked = Path(inspect.getfile(cls)).resolve() in linked_files
+    if name == "__init__":
+        return is_linked or f"{cls.__name__}(" in _code_in(_API_PAGES)
+    return not name.startswith("_") and (is_linked or _is_shown(name, _API_PAGES))
 
 
 def _keys(model, models, above):
@@ -91,12 +116,9 @@ def _exported(path):
 def _class(path, cls):
     if issubclass(cls, Exception):
         yield from (f"{path} is a {base.__name__}" for base in cls.__mro__[1:-2])
-    yield from (f"{path}.{name}" for name in inspect.get_annotations(cls) if not name.startswith("_"))
+    yield from (f"{path}.{name}" for name in inspect.get_annotations(cls) if _is_member_shown(cls, name))
     for name, member in inspect.getmembers(cls):
-        # The frameworks call their hooks; users do not.
-        if name.startswith(("_", "on_")) and not name.endswith("__"):
-            continue
-        if name in _GENERATED:
+        if not _is_member_shown(cls, name):
             continue
         if isinstance(member, property):
             yield f"{path}.{name}"
@@ -119,7 +141,7 @@ def _command(name, command):
     yield f"{name} requires {[p.name for p in command.params if p.required]}"
     for position, argument in enumerate(p for p in command.params if isinstance(p, click.Argument)):
         yield f"{name} argument {position} nargs={argument.nargs}"
-    for option in (p for p in command.params if isinstance(p, click.Option)):
+    for option in (p for p in command.params if isinstance(p, click.Option) and not p.hidden):
         for flag in (*option.opts, *option.secondary_opts):
             yield f"{name} {flag}{'' if option.is_flag else ' VALUE'}{'...' if option.multiple else ''}"
             yield from (f"{name} {flag} {choice}" for choice in getattr(option.type, "choices", ()))

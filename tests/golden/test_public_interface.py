@@ -1,4 +1,4 @@
-"""Programs written against an earlier release keep working."""
+"""A program that follows the manual of 0.10.0 keeps working."""
 
 import importlib
 import lzma
