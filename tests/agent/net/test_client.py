@@ -108,6 +108,25 @@ def test_a_rejected_agent_with_ranks_retries_with_backoff(
     asyncio.run(asyncio.wait_for(story(), 20))
 
 
+def test_a_running_agent_logs_once_why_a_restarted_coordinator_refuses_it(
+    agent: Callable[[str], Agent], capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def story() -> None:
+        async with door(None) as one:
+            task = asyncio.create_task(agent(one.address).run())
+            socket = await one.let_in.get()
+            one.objection = "install the same zrun on both"
+            await socket.close(CloseCode.SERVICE_RESTART)
+            for _ in range(3):
+                await one.turned_away.get()
+            one.objection = ""
+            await (await one.let_in.get()).send(encode(Leave()))
+            assert await task == Exit.DONE
+
+    asyncio.run(asyncio.wait_for(story(), 20))
+    assert capsys.readouterr().out.count("install the same zrun on both") == 1
+
+
 def test_of_several_coordinators_all_are_asked_before_an_agent_gives_up(agent: Callable[[str], Agent]) -> None:
     async def story() -> None:
         async with door(401) as one, door(None) as other:

@@ -118,6 +118,8 @@ class CoordinatorClient:
         self._rejection_count = 0
         """How often a coordinator has rejected this agent."""
         self._outage_logged = False
+        self._logged_rejection = ""
+        """The reason of the last rejection that was logged during this outage."""
         self._was_accepted = False
         """Whether any connection has ever worked."""
         self.connected = False
@@ -238,6 +240,7 @@ class CoordinatorClient:
                 if not self.connected:  # not before: the server may accept the socket and then reject the agent
                     self.connected = True
                     self._outage_logged = False
+                    self._logged_rejection = ""
                     self._was_accepted = True
                     self._log.info("connected")
                 message = decode_down(frame)
@@ -249,6 +252,10 @@ class CoordinatorClient:
         if not why:  # an outage, which may pass
             return False
         if self._was_accepted:  # the agent may have ranks running
+            # The outage has usually been logged already, when the coordinator stopped for its restart.
+            if why != self._logged_rejection:
+                self._logged_rejection = why
+                self._log.error("the coordinator refused this agent; retrying", why=why)
             return False
         if not self.fixed_address:  # an embedded coordinator may yet publish another address
             return False
