@@ -12,7 +12,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.diagnosis.risks import TRAINING_REPEATED
-from zrun.core.strings.commands import add_job_id
+from zrun.core.strings.commands import quote_command
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.history import SaveId
@@ -27,7 +27,7 @@ _IN_CLEANUP: Final = "saved-in-cleanup"
 """A ledger event: the save of `step` was begun only after an exception, which may have interrupted the training."""
 _HINT: Final = (
     "fix the error. zrun cannot tell whether the training was over, so check that step before you use the weights. To "
-    "train again from step 1, run `zrun resume`"
+    "train again from step 1, run {resume}"
 )
 
 
@@ -60,7 +60,7 @@ def end_if_repeated(rank: RankContext, earlier_entries: Sequence[Entry], backup_
         f"the script had saved its weights of step {save_id.step} in {place}, and a restart does not load them, but "
         "would train from step 1 again"
     )
-    end_job(rank, TRAINING_REPEATED, what, add_job_id(_HINT, env.get(env.JOB)))
+    end_job(rank, TRAINING_REPEATED, what, _HINT.format(resume=quote_command("resume", env.get(env.JOB))))
 
 
 def _is_of_cleanup(save_id: SaveId, entries: Sequence[Entry]) -> bool:

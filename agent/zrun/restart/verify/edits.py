@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 
 from zrun.core import env
 from zrun.core.diagnosis.risks import EDITED_TRAINING
-from zrun.core.strings.commands import add_job_id
+from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
@@ -25,7 +25,7 @@ from zrun.watch.rank.context import RankContext
 
 STARTED: Final = "started"
 """A ledger event of each node's first rank: the attempt began at the Unix time `at`, with these files `edited`."""
-_HINT: Final = "undo the edit, unless it is meant for this job too; then run `zrun resume`"
+_HINT: Final = "undo the edit, unless it is meant for this job too; then run {resume}"
 
 
 class Edits:
@@ -92,7 +92,7 @@ class Edits:
 
     def end_job(self, evidence: str) -> NoReturn:
         what = f"{format_list(self.unaccepted(), 3)} changed while the job ran, and {evidence}"
-        end_job(self._rank, EDITED_TRAINING, what, add_job_id(_HINT, env.get(env.JOB)))
+        end_job(self._rank, EDITED_TRAINING, what, _HINT.format(resume=quote_command("resume", env.get(env.JOB))))
 
     def _files_since(self, attempt: int) -> list[str]:
         return sorted({file for start in self._read_starts() if start["attempt"] > attempt for file in start["edited"]})

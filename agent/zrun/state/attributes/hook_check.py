@@ -6,7 +6,7 @@ AttributeState stores the counts of hook_counts.py beside its records of the att
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.strings.commands import add_job_id
+from zrun.core.strings.commands import quote_command
 from zrun.restart.resume.model_changes import NOT_RESTORED
 from zrun.state.attributes import hook_counts
 from zrun.state.attributes.attributes import Attributes
@@ -16,7 +16,7 @@ _HOOKS: Final = "hooks"
 """The state's key for the counts of torch's hooks, such as forward hooks. Unlike an attribute's path, it has no dot."""
 _HOOKS_HINT: Final = (
     "Register hooks when training begins. If a restored flag keeps the script from registering one again, exempt the "
-    "flag with --set checkpoint.transient=NAME; `zrun describe` lists the restored attributes."
+    "flag with --set checkpoint.transient=NAME; {describe} lists the restored attributes."
 )
 
 
@@ -49,5 +49,5 @@ class HookCheck:
         if self._saved_counts is not None and self._resumed_counts is not None:
             now = hook_counts.count_hooks(self._finder)
             for difference in hook_counts.differences(self._saved_counts, self._resumed_counts, now):
-                hint = add_job_id(_HOOKS_HINT, env.get(env.JOB))
+                hint = _HOOKS_HINT.format(describe=quote_command("describe", env.get(env.JOB)))
                 current_rank().report_risk(NOT_RESTORED, f"after the resume, {difference}", hint)

@@ -12,7 +12,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, StoreError, UnreadableError
 from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
-from zrun.core.strings.commands import add_job_id
+from zrun.core.strings.commands import quote_command
 from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.directory import claimed_resume_steps, newest_complete, newest_resume_step, scan
 from zrun.state.disk import commit
@@ -22,7 +22,7 @@ from zrun.state.disk.write_errors import explain_error, is_full
 from zrun.watch.rank.consensus import Consensus
 
 FRESH_HINT: Final = "start over with --fresh, or select a checkpoint with checkpoint.resume: PATH"
-_MISSING_HINT: Final = "mount it, then run `zrun resume`; if they were deleted on purpose, start over with --fresh"
+_MISSING_HINT: Final = "mount it, then run {resume}; if they were deleted on purpose, start over with --fresh"
 
 
 class _Survey(NamedTuple):
@@ -71,7 +71,8 @@ def list_on_all_ranks(
     # The broadcast goes through JSON, so the _Survey and its candidates arrive as plain lists.
     listed, started_fresh, missing = survey_fields
     if missing:
-        raise CheckpointError(f"{missing} ({add_job_id(_MISSING_HINT, env.get(env.JOB))})")
+        hint = _MISSING_HINT.format(resume=quote_command("resume", env.get(env.JOB)))
+        raise CheckpointError(f"{missing} ({hint})")
     candidates = [CheckpointFolder(*fields) for fields in listed]
     other_jobs = sorted({candidate.job for candidate in candidates if candidate.job is not None} - {job})
     if other_jobs and not ignore_other_jobs:

@@ -26,7 +26,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.host.procfs import Proc, read_start_time
 from zrun.core.interpreters import own_command
 from zrun.core.ipc.console import address
-from zrun.core.strings.commands import add_job_id
+from zrun.core.strings.commands import quote_command
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
 from zrun.launch.supervisor.waking import Waker
@@ -173,7 +173,7 @@ class Passthrough:
         self._control.close()
         # When it ends by itself, the process exits with 0, or with 1 if it has lost output.
         if self._process.returncode not in (0, 1):
-            remedy = add_job_id("see `zrun logs`", self._job)
+            remedy = f"see {quote_command('logs', self._job)}"
             console.say(f"zrun: output may be missing here, because the console process was killed; {remedy}")
         return Exit.OWN_FAILURE if self._process.returncode and code == Exit.DONE else code
 

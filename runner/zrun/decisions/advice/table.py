@@ -115,8 +115,8 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
     Cause.NETWORK_ADAPTER: (Row(None, None, "check the state of the node's network adapter, and NCCL's settings"),),
     Cause.DISK: (
         Row(None, Sign.FILE_TOO_LARGE, "raise the limit on a file's size (ulimit -f), or write smaller files"),
-        Row(None, Sign.NO_INODES, "delete files, however small, then run `zrun resume`"),
-        Row(None, None, "free some disk space, then run `zrun resume`"),
+        Row(None, Sign.NO_INODES, "delete files, however small, then run `zrun resume {job}`"),
+        Row(None, None, "free some disk space, then run `zrun resume {job}`"),
     ),
     Cause.SETUP: (Row(None, None, "fix the set-up"),),
     Cause.OUT_OF_STEP: (
@@ -186,4 +186,4 @@ def advise(job: Job, incident: Incident, *, recurs: bool) -> str:
         return ""
     evidence = gather_evidence(job, incident, incident.verdict, recurs=recurs)
     row = next((row for row in TABLE.get(evidence.cause, ()) if row.matches(evidence)), None)
-    return row.text.format_map(evidence.template_values) if row is not None else ""
+    return row.text.format(job=job.job, **evidence.template_values) if row is not None else ""

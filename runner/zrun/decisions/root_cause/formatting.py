@@ -13,7 +13,7 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.diagnosis.gpu_memory import parse_figures
 from zrun.core.diagnosis.script_import import describe_import
 from zrun.core.diagnosis.user_code import format_call
-from zrun.core.strings.commands import add_job_id
+from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_ranks, format_size
 from zrun.decisions.events import Suspected
 from zrun.decisions.root_cause.classify import Weight, lost_loader_worker, root_cause_weight, short_type, text_of
@@ -154,8 +154,7 @@ def _shorten_error(headline: str, failure: Failure, job: str) -> str:
     if not failure.exception or is_from_zrun or len(message) <= _LONG_ERROR_LENGTH:
         return headline
     start = message.partition("\n")[0][:_ERROR_START_LENGTH].rstrip()
-    pointer = add_job_id("see `zrun incidents`", job)
-    return headline.replace(message, f"{start} … [{pointer}]")
+    return headline.replace(message, f"{start} … [see {quote_command('incidents', job)}]")
 
 
 def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:

@@ -9,7 +9,6 @@ from typing import Final
 from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
-from zrun.core.strings.commands import add_job_id
 from zrun.decisions.job.recovery import outside_ranks
 from zrun.decisions.job.recovery.late_errors import find_unrepeated_incident
 from zrun.decisions.job.recovery.option_tries import leading_incident
@@ -27,7 +26,7 @@ _DESTROYED_HINT: Final = (
 
 def next_step(job: Job) -> str | None:
     """Return what the user should do next, or None if that is a plain `zrun resume`."""
-    hint = add_job_id(_failure_hint(job) or "", job.job) or None
+    hint = _failure_hint(job)
     # A job that still runs, or has succeeded, needs no advice on how to continue.
     if job.spec is None or not job.has_ended or job.state is JobState.SUCCEEDED:
         return hint

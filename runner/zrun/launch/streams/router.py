@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.ipc.console import STDERR, Source
-from zrun.core.strings.commands import add_job_id
+from zrun.core.strings.commands import quote_command
 from zrun.formats.logs.markers import partial_marker_length, split_at_messages, strip_markers
 from zrun.launch.streams.layout import NAMES, Layout
 
@@ -151,7 +151,7 @@ class Router:
             if not is_users_choice and target not in self._failed_targets:
                 self._failed_targets.add(target)
                 name = NAMES[target] if isinstance(target, int) else target
-                remedy = add_job_id("see `zrun logs`", self.job)
+                remedy = f"see {quote_command('logs', self.job)}"
                 self.say(os.fsencode(f"zrun: output is lost: cannot write {name}: {error.strerror}; {remedy}"))
 
     def _open(self, path: str) -> int:

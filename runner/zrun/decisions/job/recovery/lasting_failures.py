@@ -39,7 +39,7 @@ def decide_by_blame(
     if verdict.failure is not None and verdict.failure.code in NOT_RESTORABLE:
         return _not_restorable(job, verdict, verdict.failure)
     if crashes >= MAX_CRASHES:
-        return _crash_loop(verdict, crashes)
+        return _crash_loop(job, verdict, crashes)
 
     # A kill from outside, for example, may hit twice by chance.
     is_expected_to_recur = not may_be_coincidence(verdict.failure)
@@ -109,10 +109,10 @@ def _not_restorable(job: Job, verdict: Verdict, failure: Failure) -> Decision:
     return Decision(restart=False, reason=f"not retried: {message}{advice}", hint=hint)
 
 
-def _crash_loop(verdict: Verdict, crashes: int) -> Decision:
+def _crash_loop(job: Job, verdict: Verdict, crashes: int) -> Decision:
     process = "shim" if verdict.failure is not None and verdict.failure.code == ErrorCode.SHIM_DIED else "agent"
     return Decision(
         restart=False,
         reason=f"crash loop: zrun's {process} on {verdict.node} failed in {crashes} attempts in a row",
-        hint=f"read the {process}'s log, run `zrun doctor` on {verdict.node}, then `zrun resume`",
+        hint=f"read the {process}'s log, run `zrun doctor` on {verdict.node}, then `zrun resume {job.job}`",
     )

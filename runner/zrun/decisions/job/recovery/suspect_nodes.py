@@ -76,7 +76,8 @@ def decide_for_hardware(job: Job, attempt: AttemptRecord, broken: tuple[str, ...
 
     decision = decide_by_budget(job, attempt, FaultClass.HARDWARE, "")
     if not decision.restart:
-        return replace(decision, hint=f"repair or replace {names} (see `zrun doctor`), then run `zrun resume`")
+        hint = f"repair or replace {names} (see `zrun doctor`), then run `zrun resume {job.job}`"
+        return replace(decision, hint=hint)
     if replaceable:
         return replace(decision, reason=f"continuing without {names}", backoff_s=0.0, nodes_to_exclude=broken)
     return replace(decision, reason=f"no node can replace {names}; {decision.reason}")
