@@ -41,6 +41,8 @@ class OpenIncident:
     headline: str
     suspicion: bool
     because: int
+    has_paths: bool = False
+    """The headline says that the ranks have taken different paths."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
-from zrun.core.states import DIFFERENT_PATHS, name_fault
+from zrun.core.states import name_fault
 from zrun.core.strings.formatting import format_list, truncate
 from zrun.decisions.views.account import describe_skipped, name_skipped, without_cause
 
@@ -68,7 +68,7 @@ class Story:
         if name == "incident-opened":
             self._cause = record["headline"]
             # This headline already says what kind of incident it is.
-            if self._cause.startswith(DIFFERENT_PATHS):
+            if record["has_paths"]:
                 return f"incident {record['incident']}: {self._cause}"
             kind = "pause" if record["suspicion"] else name_fault(record["class"])
             return f"incident {record['incident']} ({kind}): {record['headline']}"

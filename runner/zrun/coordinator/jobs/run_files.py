@@ -221,6 +221,7 @@ def decision_line(entry: Entry, action: Action) -> dict[str, Any]:
                 "class": action.fault,
                 "headline": action.headline,
                 "suspicion": action.suspicion,
+                "has_paths": action.has_paths,
             }
         case UpdateIncident():
             return {**line, "decision": "incident-updated", "incident": action.number}

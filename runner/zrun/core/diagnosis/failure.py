@@ -258,9 +258,17 @@ class Failure:
 
     def headline(self) -> str:
         """One line: `rank 1: ValueError: bad sample (data.py:10, step 61, batch e0-s000061-…)`."""
+        return f"{self.subject}: {self.with_places(self.describe())}"
+
+    @property
+    def subject(self) -> str:
+        """Who has failed: `rank 1` or `node a`."""
+        return f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
+
+    def with_places(self, description: str) -> str:
+        """Add the source line and the position in the training, as far as they are known."""
         places = ", ".join(filter(None, [self.where, self.describe_position()]))
-        subject = f"rank {self.rank}" if self.rank >= 0 else f"node {self.node}"
-        return f"{subject}: {self.describe()}" + (f" ({places})" if places else "")
+        return f"{description} ({places})" if places else description
 
     def describe_position(self) -> str:
         """Say where in the training the failure came: `step 61, batch e0-s000061-…, sample 7`."""

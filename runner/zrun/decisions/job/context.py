@@ -70,7 +70,9 @@ class EventContext:
         for name in names:
             self.job.timers.pop(name, None)
 
-    def open_incident(self, fault: FaultClass, headline: str, *, suspicion: bool = False) -> Incident:
+    def open_incident(
+        self, fault: FaultClass, headline: str, *, suspicion: bool = False, has_paths: bool = False
+    ) -> Incident:
         """Open an incident, first closing any earlier one from which the job has not recovered.
 
         A `suspicion` is a stall that may still end by itself, so the attempt keeps running.
@@ -82,7 +84,9 @@ class EventContext:
             self.close_incident(f"attempt {self.job.attempt} {how}: see incident {incident_number}")
         incident = Incident(incident_number, self.job.attempt, fault, self.now, headline, suspicion=suspicion)
         self.job.incidents.append(incident)
-        self.actions.append(OpenIncident(incident_number, incident.attempt, fault, headline, suspicion, self.number))
+        self.actions.append(
+            OpenIncident(incident_number, incident.attempt, fault, headline, suspicion, self.number, has_paths)
+        )
         return incident
 
     def update_incident(self, incident: Incident) -> None:

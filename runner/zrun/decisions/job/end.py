@@ -16,7 +16,7 @@ from zrun.core.diagnosis.risk_consequences import describe_risk
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
 from zrun.decisions.job.context import EventContext
-from zrun.decisions.job.incidents.diagnosis import PEER_LOST, update_verdict
+from zrun.decisions.job.incidents.diagnosis import update_verdict
 from zrun.decisions.job.incidents.evidence import SETTLE, is_evidence_complete
 from zrun.decisions.job.membership.exclusion import exclude
 from zrun.decisions.job.membership.node_faults import request_node_check, strike_nodes
@@ -166,9 +166,9 @@ def _close_attempt(context: EventContext, attempt: AttemptRecord, outcome: Outco
     context.record("attempt-over", attempt=attempt.number, outcome=outcome, last_step=attempt.last_step)
     if incident is not None:
         strike_nodes(context, incident)
-        # PEER_LOST is a provisional headline, shown while other nodes may still report the real cause. None has.
-        if incident.headline == PEER_LOST and incident.verdict is not None:
-            incident.headline = incident.verdict.headline
+        # The headline was provisional, because other nodes might have reported the real cause. None has.
+        if incident.awaits_cause and incident.verdict is not None:
+            incident.set_headline(incident.verdict.headline)
             context.update_incident(incident)
 
 

@@ -383,6 +383,10 @@ class Incident:
     fault: FaultClass
     opened_at: float
     headline: str
+    awaits_cause: bool = False
+    """The headline is provisional: the verdict has only a symptom, which another node may yet explain."""
+    lasted_s: float | None = None
+    """How long a hang has lasted in all, if the headline says so."""
 
     # These describe a hang.
     suspicion: bool = False
@@ -427,6 +431,11 @@ class Incident:
     @property
     def open(self) -> bool:
         return self.closed_at is None
+
+    def set_headline(self, headline: str, *, awaits_cause: bool = False, lasted_s: float | None = None) -> None:
+        self.headline = headline
+        self.awaits_cause = awaits_cause
+        self.lasted_s = lasted_s
 
 
 @dataclass(frozen=True, slots=True)

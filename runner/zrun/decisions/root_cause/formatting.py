@@ -6,6 +6,7 @@ from a likely cause to an ECHO, which only reports a lost peer; see classify.py.
 
 import re
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from zrun.core.diagnosis.error_codes import ErrorCode
@@ -31,24 +32,21 @@ _EXPLANATIONS: Final[dict[str, str]] = {
     ErrorCode.LOCKED_MEMORY: "RDMA could not pin memory: the limit of ulimit -l was reached",
     ErrorCode.NETWORK_ADAPTER: "a call to the node's own network adapter failed",
 }
-SYMPTOM: Final = "the symptom was: "
-"""Opens a reason that gives the original error, after the verdict has named a deeper cause."""
-DISK_IS_FULL: Final = "a disk or a quota is full"
-_RESTATEMENT: Final = re.compile(
-    # Reasons that only name the resource that ran out
-    rf"^it ran out of (?:device )?memory$|^{DISK_IS_FULL}$"
-    # The endings of `explain_root_cause`, as in "rank 1 raised ValueError; nothing else failed"
-    r"|; (?:nothing else failed|all failed in the same way|no other failure could be a cause)$"
-    # Reasons from `describe_secondary_failures`, as in "ranks 2-3: ended by zrun during cleanup"
-    r"|^ranks? [-\d, ]+(?:: only a consequence, |: ended by zrun during cleanup|: ended with code 0 while )"
-    # Reasons that say which ranks waited in a collective, and which did not come
-    r"|^ranks? [-\d, ]+ (?:timed out waiting|was alive and in no collective)"
-)
 
 
-def restates_cause(reason: str) -> bool:
-    """Return whether a reason only repeats which ranks failed and how, so that a short report can omit it."""
-    return _RESTATEMENT.search(reason) is not None
+@dataclass(frozen=True, slots=True)
+class Reason:
+    """One line in support of a verdict."""
+
+    text: str
+    restates_cause: bool = False
+    """It only repeats which ranks have failed and how, so a short report can omit it."""
+    is_symptom: bool = False
+    """It gives the original error, after the verdict has named a deeper cause."""
+
+
+def describe_symptom(headline: str) -> Reason:
+    return Reason(f"the symptom was: {headline}", is_symptom=True)
 
 
 def explain_crash(cause: Failure) -> list[str]:
@@ -96,18 +94,22 @@ def describe_full_disks(cause: Failure) -> list[str]:
     return [f"disk full on {place}" for place in cause.full_disks]
 
 
-def describe_out_of_memory(cause: Failure) -> str:
+def describe_out_of_memory(cause: Failure) -> Reason:
     """Describe an out-of-memory failure, with the peak usage and the limit if known."""
     if cause.code == ErrorCode.DEVICE_OOM:
         figures = parse_figures(cause.message or "")
-        return figures.describe() if figures is not None else "it ran out of device memory"
+        if figures is None:
+            return Reason("it ran out of device memory", restates_cause=True)
+        return Reason(figures.describe())
 
     message = cause.message or ""
     # A process that the kernel kills raises nothing. But if it was a child, the rank's exception may name the signal.
     was_killed = cause.kind is FailureKind.OOM and (not cause.exception or "SIGKILL" in message)
-    if "DataLoader worker" in message or lost_loader_worker(cause):
+    was_killed = was_killed or "killed by signal: Killed" in message
+    has_lost_worker = "DataLoader worker" in message or lost_loader_worker(cause)
+    if has_lost_worker:
         text = "the kernel's OOM killer killed one of its DataLoader workers"
-    elif was_killed or "killed by signal: Killed" in message:
+    elif was_killed:
         text = "the kernel's OOM killer killed it"
     else:
         text = "it ran out of memory"
@@ -121,40 +123,54 @@ def describe_out_of_memory(cause: Failure) -> str:
         text += f" ({', '.join(usage)})"
 
     if cause.held_bytes is None:
-        return text
+        return Reason(text, restates_cause=not (has_lost_worker or was_killed or usage))
     # A use below 1 MiB is left out.
     held = [f"{format_mebibytes(size)} of {use}" for use, size in cause.held_bytes.items() if size >> 20]
-    return f"{text}; zrun held {', '.join(held) or 'no snapshots or standbys'} on that node"
+    return Reason(f"{text}; zrun held {', '.join(held) or 'no snapshots or standbys'} on that node")
 
 
 def format_mebibytes(count: int) -> str:
     return f"{count / (1 << 20):,.0f} MiB"
 
 
-def format_headline(failure: Failure, job: str) -> str:
-    if failure.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and failure.rank < 0:
-        # The text before the first colon says who has failed, and is replaced by the node.
-        return truncate_line(f"node {failure.node}: {failure.headline().partition(': ')[2]}")
+def format_headline(failure: Failure, job: str, alike: Sequence[Failure] = ()) -> str:
+    """Return one line on `failure`, which also holds for all the failures that are `alike`."""
     if failure.kind is FailureKind.NODE:
         text = truncate_line(failure.message or "its agent did not keep its ranks alive")
         return text if failure.node in text else f"node {failure.node}: {text}"
+
+    # If the ranks had different batches, naming one would suggest that all have failed on it.
+    if any(other.batch != failure.batch for other in alike):
+        failure = replace(failure, batch=None)
+    subject = failure.subject
+    if alike and failure.rank >= 0:
+        subject = format_ranks(other.rank for other in alike)
+    elif alike and _has_failed_to_start(failure):
+        subject = format_nodes(alike)
+
+    step = f" (step {failure.step})" if failure.step else ""
     if failure.kind is FailureKind.EARLY:
-        step = f" (step {failure.step})" if failure.step else ""
-        return f"rank {failure.rank} ended with code 0 before the others{step}"
+        return f"{subject} ended with code 0 before the others{step}"
     if failure.kind is FailureKind.OOM and not failure.exception:
-        step = f" (step {failure.step})" if failure.step else ""
-        return f"rank {failure.rank}: killed by the kernel, out of memory{step}"
-    return truncate_line(_shorten_error(failure.headline(), failure, job))
+        return f"{subject}: killed by the kernel, out of memory{step}"
+    # The room is measured for one rank, so that a long list of ranks does not displace the error.
+    room = _MAX_HEADLINE_LENGTH - len(f"{failure.subject}: ")
+    return f"{subject}: {truncate_line(failure.with_places(_describe_briefly(failure, job)), room)}"
 
 
-def _shorten_error(headline: str, failure: Failure, job: str) -> str:
-    """Cut a long error message inside the headline, and keep the source line and step that follow the message."""
+def _has_failed_to_start(failure: Failure) -> bool:
+    """Whether this is a node's failure to set up or start its ranks."""
+    return failure.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and failure.rank < 0
+
+
+def _describe_briefly(failure: Failure, job: str) -> str:
+    """Describe a failure, but cut a long error of the script's, to leave room for its source line and step."""
     message = failure.message or ""
-    is_from_zrun = (failure.exception or "").startswith("zrun.")  # these end with what to do
+    is_from_zrun = (failure.exception or "").startswith("zrun.") or _has_failed_to_start(failure)
     if not failure.exception or is_from_zrun or len(message) <= _LONG_ERROR_LENGTH:
-        return headline
+        return failure.describe()  # zrun's own errors end with what to do
     start = message.partition("\n")[0][:_ERROR_START_LENGTH].rstrip()
-    return headline.replace(message, f"{start} … [see {quote_command('incidents', job)}]")
+    return failure.describe().replace(message, f"{start} … [see {quote_command('incidents', job)}]")
 
 
 def with_source_lines(suspicion: Suspected, failures: Sequence[Failure] = ()) -> str:
@@ -207,15 +223,15 @@ def format_nodes(failures: Iterable[Failure]) -> str:
     return f"node{'s' if len(names) > 1 else ''} {', '.join(names)}"
 
 
-def truncate_line(text: str) -> str:
-    """Truncate text to its first line and to the maximum headline length."""
+def truncate_line(text: str, most: int = _MAX_HEADLINE_LENGTH) -> str:
+    """Truncate text to its first line, and that to `most` characters."""
     first_line, _, more = text.partition("\n")
-    if len(first_line) > _MAX_HEADLINE_LENGTH:
-        return first_line[:_MAX_HEADLINE_LENGTH].rstrip() + " …"
+    if len(first_line) > most:
+        return first_line[:most].rstrip() + " …"
     return first_line + (" …" if more else "")
 
 
-def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[Failure]) -> str:
+def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[Failure]) -> Reason:
     """Say why `cause` was chosen. `alike` are the failures of the same kind, and `rest` all others."""
     of_a_node = cause.rank < 0 or cause.kind is FailureKind.NODE
     who = format_nodes(alike) if of_a_node else format_ranks(failure.rank for failure in alike)
@@ -224,12 +240,13 @@ def explain_root_cause(cause: Failure, alike: Sequence[Failure], rest: Sequence[
     description = "lost its ranks" if cause.kind is FailureKind.NODE else describe_failure(cause)
 
     if not rest:
-        return f"{who} {description}" + ("; all failed in the same way" if len(alike) > 1 else "; nothing else failed")
+        others = "all failed in the same way" if len(alike) > 1 else "nothing else failed"
+        return Reason(f"{who} {description}; {others}", restates_cause=True)
     other_candidates = [failure for failure in rest if root_cause_weight(failure) is root_cause_weight(cause)]
     if other_candidates:
         lead_s = min(failure.at for failure in other_candidates) - cause.at
-        return f"{who} {description}, {lead_s:.2f} s before the next failure that could be a cause"
-    return f"{who} {description}; no other failure could be a cause"
+        return Reason(f"{who} {description}, {lead_s:.2f} s before the next failure that could be a cause")
+    return Reason(f"{who} {description}; no other failure could be a cause", restates_cause=True)
 
 
 def describe_failure(failure: Failure) -> str:
@@ -256,9 +273,9 @@ def describe_failure(failure: Failure) -> str:
             return "was ended by zrun"
 
 
-def describe_secondary_failures(rest: Sequence[Failure], since: float | None) -> list[str]:
+def describe_secondary_failures(rest: Sequence[Failure], since: float | None) -> list[Reason]:
     """Return one reason for each weight among the other failures. `since` is the time of the root cause."""
-    reasons: list[str] = []
+    reasons: list[Reason] = []
     for weight in Weight:
         group = [failure for failure in rest if root_cause_weight(failure) is weight]
         if not group:
@@ -269,11 +286,12 @@ def describe_secondary_failures(rest: Sequence[Failure], since: float | None) ->
         delay = f", {first.at - since:.2f} s later" if since is not None and first.at > since else ""
         match weight:
             case Weight.OURS:
-                reasons.append(f"{who}: ended by zrun during cleanup")
+                reasons.append(Reason(f"{who}: ended by zrun during cleanup", restates_cause=True))
             case Weight.ECHO:
-                reasons.append(f"{who}: only a consequence, {_quote(first)}{delay}")
+                reasons.append(Reason(f"{who}: only a consequence, {_quote(first)}{delay}", restates_cause=True))
             case _:
-                reasons.append(f"{who}: {describe_failure(first)}{delay}")
+                text = f"{who}: {describe_failure(first)}{delay}"
+                reasons.append(Reason(text, restates_cause=first.kind is FailureKind.EARLY))
     return reasons
 
 

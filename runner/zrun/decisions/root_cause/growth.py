@@ -9,7 +9,7 @@ from typing import Final
 
 from zrun.core.diagnosis.growth import Growth
 from zrun.core.strings.formatting import truncate
-from zrun.decisions.root_cause.formatting import SYMPTOM
+from zrun.decisions.root_cause.formatting import describe_symptom
 from zrun.decisions.root_cause.verdict import Verdict
 
 _LONGEST_ENDING: Final = 80
@@ -30,6 +30,6 @@ def attribute_to_growth(verdict: Verdict) -> Verdict:
     return replace(
         verdict,
         headline=f"rank {verdict.failure.rank}: {ending}; likely cause: {growth.describe_history()}",
-        because=(f"{SYMPTOM}{verdict.headline}", *verdict.because),
+        reasons=(describe_symptom(verdict.headline), *verdict.reasons),
         same_as=f"growth|{growth.resource}",
     )

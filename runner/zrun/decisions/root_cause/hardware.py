@@ -8,7 +8,7 @@ from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
-from zrun.decisions.root_cause.formatting import SYMPTOM
+from zrun.decisions.root_cause.formatting import describe_symptom
 from zrun.decisions.root_cause.verdict import Verdict
 
 _SYMPTOM_CODES: Final = frozenset(
@@ -66,5 +66,5 @@ def blame_node(verdict: Verdict, node: str, problem: str) -> Verdict:
         fault=FaultClass.HARDWARE,
         paths=(),
         headline=f"node {node}: {problem}",
-        because=(f"{SYMPTOM}{verdict.headline}", *verdict.because),
+        reasons=(describe_symptom(verdict.headline), *verdict.reasons),
     )

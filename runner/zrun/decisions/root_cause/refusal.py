@@ -9,7 +9,7 @@ from typing import Final
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.states import FaultClass
-from zrun.decisions.root_cause.formatting import truncate_line
+from zrun.decisions.root_cause.formatting import Reason, truncate_line
 from zrun.decisions.root_cause.verdict import Verdict
 
 _REASONS: Final[dict[str | None, str]] = {
@@ -24,8 +24,8 @@ def attribute_to_refusal(verdict: Verdict) -> Verdict:
     failure = verdict.failure
     if failure is None or failure.code not in _REASONS:
         return verdict
-    because = (f"rank {failure.rank} ended the attempt on purpose, {_REASONS[failure.code]}",)
+    reasons = (Reason(f"rank {failure.rank} ended the attempt on purpose, {_REASONS[failure.code]}"),)
     headline = truncate_line(failure.message or "")
     return replace(
-        verdict, fault=FaultClass.REFUSAL, rank=None, node=None, headline=headline, because=because, alike=()
+        verdict, fault=FaultClass.REFUSAL, rank=None, node=None, headline=headline, reasons=reasons, alike=()
     )

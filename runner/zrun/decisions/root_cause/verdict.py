@@ -21,12 +21,12 @@ from zrun.decisions.root_cause.classify import (
 )
 from zrun.decisions.root_cause.fault_class import classify_fault
 from zrun.decisions.root_cause.formatting import (
+    Reason,
     describe_full_disks,
     describe_secondary_failures,
     explain_root_cause,
     find_call,
     format_headline,
-    format_nodes,
     truncate_line,
     with_source_lines,
 )
@@ -42,8 +42,8 @@ class Verdict:
     node: str | None
     failure: Failure | None
     headline: str
-    because: tuple[str, ...]
-    """The reasons, as lines for the user. The main reason comes first."""
+    reasons: tuple[Reason, ...]
+    """The main reason comes first."""
     followed: tuple[int, ...]
     """Ranks that failed only as a consequence."""
     alike: tuple[int, ...]
@@ -52,6 +52,11 @@ class Verdict:
     """A signature by which a repeat in a later attempt is recognized. It ignores numbers such as pids and steps."""
     paths: tuple[RankPath, ...] = ()
     """The groups of ranks, if the cause is that they have taken different paths."""
+
+    @property
+    def because(self) -> tuple[str, ...]:
+        """The reasons, as lines for the user."""
+        return tuple(reason.text for reason in self.reasons)
 
 
 def failure_verdict(
@@ -73,7 +78,8 @@ def failure_verdict(
         *describe_secondary_failures(rest, since=cause.at),
     ]
     if lost_nodes:
-        reasons.append(f"node {', '.join(lost_nodes)} was also lost; the reported failure above takes precedence")
+        names = ", ".join(lost_nodes)
+        reasons.append(Reason(f"node {names} was also lost; the reported failure above takes precedence"))
 
     headline = _failure_headline(cause, alike, fault, job)
 
@@ -88,7 +94,7 @@ def failure_verdict(
         node=cause.node,
         failure=cause,
         headline=headline,
-        because=tuple(reasons),
+        reasons=tuple(reasons),
         followed=_ranks(rest),
         alike=_ranks(alike) if rank is not None else (),
         same_as=signature,
@@ -96,22 +102,12 @@ def failure_verdict(
 
 
 def _failure_headline(cause: Failure, alike: Sequence[Failure], fault: FaultClass, job: str) -> str:
-    """Return the headline of `cause`, edited so that it holds for all the failures that are `alike`."""
-    headline = format_headline(cause, job)
-    # If the ranks had different batches, naming one would suggest that all have failed on it.
-    if any(failure.batch != cause.batch for failure in alike):
-        headline = headline.replace(f", batch {cause.batch}", "")
-    # A library's error for a full disk may not mention the disk, so add the line that does.
+    headline = format_headline(cause, job, alike)
+    # A library's error for a full disk may not mention the disk in the part that is quoted, so add the line that does.
     if fault is FaultClass.DISK and not mentions_disk_full(headline):
         detail = find_disk_full_line(cause) or next(iter(describe_full_disks(cause)), "")
         if detail:
             headline += f": {truncate_line(detail)}"
-
-    # The headline begins with "rank 2" or "node a". Replace those words with the list of all ranks or nodes.
-    if len(alike) > 1 and cause.rank >= 0 and cause.kind is not FailureKind.NODE:
-        headline = format_ranks(failure.rank for failure in alike) + headline[len(f"rank {cause.rank}") :]
-    if len(alike) > 1 and cause.kind in {FailureKind.SETUP, FailureKind.LAUNCH} and cause.rank < 0:
-        headline = format_nodes(alike) + headline[len(f"node {cause.node}") :]
     return headline
 
 
@@ -127,6 +123,7 @@ def hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
 
     is_early_exit = suspicion.kind == "early-exit"
     others = [failure for failure in failures if failure.rank not in suspicion.ranks]
+    observations = map(Reason, [*suspicion.because, *filter(None, [caught_error])])
     return Verdict(
         fault=FaultClass.CRASH if is_early_exit else FaultClass.HANG,
         # In an `ambiguous` suspicion, the ranks are only candidates, and none of them is blamed.
@@ -134,7 +131,7 @@ def hang_verdict(suspicion: Suspected, failures: Sequence[Failure]) -> Verdict:
         node=suspicion.node or (suspect.node if suspect and not suspicion.ambiguous else None),
         failure=suspect,
         headline=with_source_lines(suspicion, failures),
-        because=(*suspicion.because, *filter(None, [caught_error]), *describe_secondary_failures(others, since=None)),
+        reasons=(*observations, *describe_secondary_failures(others, since=None)),
         followed=_ranks(others),
         alike=tuple(ranks),
         same_as=f"{suspicion.kind}|{format_ranks(ranks) if ranks else 'nobody'}|"
@@ -167,8 +164,8 @@ def secondary_only_verdict(ordered: Sequence[Failure], job: str) -> Verdict:
 
     others = [failure for failure in ordered if failure is not first]
     reasons = (
-        f"every failure reports only a lost peer; {format_ranks([first.rank])} saw it first",
-        "the lost peer left no exit code or error report",
+        Reason(f"every failure reports only a lost peer; {format_ranks([first.rank])} saw it first"),
+        Reason("the lost peer left no exit code or error report"),
         *describe_secondary_failures(others, since=first.at),
     )
     return _first_to_notice_verdict(first, ordered, FaultClass.CRASH, reasons, job)
@@ -186,16 +183,17 @@ def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure], j
         failure for failure in ordered if root_cause_weight(failure) is Weight.OURS and failure.collective is None
     ]
     if not absent:
-        reason = f"{waited}; no rank is known to have died"
+        reason = Reason(f"{waited}; no rank is known to have died")
         return _first_to_notice_verdict(first, ordered, FaultClass.HANG, (reason,), job)
 
     culprit = absent[0]
     place = f" ({format_call(culprit.where, find_call(culprit))})" if culprit.where else ""
     state = "still working" if culprit.measurements.get("working") else "missing"
-    headline = f"{format_ranks(failure.rank for failure in absent)} {state}{place}: {waited}"
+    missing = format_ranks(failure.rank for failure in absent)
+    headline = f"{missing} {state}{place}: {waited}"
     reasons = (
-        f"{waiting} timed out waiting{where}",
-        f"{format_ranks(failure.rank for failure in absent)} was alive and in no collective until zrun ended it",
+        Reason(f"{waiting} timed out waiting{where}", restates_cause=True),
+        Reason(f"{missing} was alive and in no collective until zrun ended it", restates_cause=True),
     )
     rest = [failure for failure in ordered if failure not in absent]
     return Verdict(
@@ -204,7 +202,7 @@ def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure], j
         node=culprit.node,
         failure=culprit,
         headline=headline,
-        because=reasons,
+        reasons=reasons,
         followed=_ranks(rest),
         alike=_ranks(absent),
         same_as=f"not-arrived|{culprit.rank}",
@@ -212,7 +210,7 @@ def _timeout_verdict(secondary: Sequence[Failure], ordered: Sequence[Failure], j
 
 
 def _first_to_notice_verdict(
-    first: Failure, ordered: Sequence[Failure], fault: FaultClass, reasons: tuple[str, ...], job: str
+    first: Failure, ordered: Sequence[Failure], fault: FaultClass, reasons: tuple[Reason, ...], job: str
 ) -> Verdict:
     """Name the rank that noticed the fault first, because nothing shows which rank has caused it."""
     return Verdict(
@@ -221,7 +219,7 @@ def _first_to_notice_verdict(
         node=first.node,
         failure=first,
         headline=format_headline(first, job),
-        because=reasons,
+        reasons=reasons,
         followed=_ranks(failure for failure in ordered if failure is not first),
         alike=(first.rank,),
         same_as=failure_signature(first),
@@ -241,14 +239,14 @@ def unknown_cause_verdict(failures: Sequence[Failure]) -> Verdict:
 
 
 def _verdict_without_rank(failures: Sequence[Failure], headline: str, why: str, same_as: str) -> Verdict:
-    because = (why, *describe_secondary_failures(failures, since=None))
+    reasons = (Reason(why), *describe_secondary_failures(failures, since=None))
     return Verdict(
         fault=FaultClass.CRASH,
         rank=None,
         node=None,
         failure=None,
         headline=headline,
-        because=because,
+        reasons=reasons,
         followed=_ranks(failures),
         alike=(),
         same_as=same_as,

@@ -17,11 +17,11 @@ from zrun.decisions.advice.evidence import gather_evidence
 from zrun.decisions.advice.terms import Cause, Evidence, Sign, When
 from zrun.decisions.advice.waits import has_timed_out
 from zrun.decisions.events import Suspected
-from zrun.decisions.job.incidents.diagnosis import PEER_LOST
+from zrun.decisions.job.incidents.diagnosis import describe_end_of_hang
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import list_paths
-from zrun.decisions.root_cause.formatting import SYMPTOM, restates_cause, truncate_line
+from zrun.decisions.root_cause.formatting import truncate_line
 from zrun.decisions.root_cause.uneven_loaders import describe_uneven_loaders
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.views.hang_text import describe_hang
@@ -44,7 +44,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     verdict = incident.verdict
     if incident.suspicion and incident.suspected is not None:
         return describe_suspicion(job, incident.suspected)
-    if verdict is None or incident.suspicion or incident.headline == PEER_LOST:  # the cause is not known yet
+    if verdict is None or incident.suspicion or incident.awaits_cause:  # the cause is not known yet
         return "", []
     if verdict.paths:  # the ranks have taken different paths through the script
         return DIFFERENT_PATHS, _describe_paths(incident, verdict)
@@ -57,13 +57,13 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     on_nodes = _on_nodes(job, incident.attempt, nodes)
     who = f"{format_ranks(verdict.alike)}{on_nodes}"  # all ranks that share the root cause
 
-    reasons = [reason for reason in verdict.because if not restates_cause(reason)]
+    reasons = [reason for reason in verdict.reasons if not reason.restates_cause]
     sentence = None
     if failure is not None and verdict.rank is not None and evidence.cause in _EXHAUSTED:
         sentence = _describe_exhaustion(who, failure, evidence)
         # Without an exception, the reason "the symptom was: ..." would only say that the rank has died.
         if not failure.exception:
-            reasons = [reason for reason in reasons if not reason.startswith(SYMPTOM)]
+            reasons = [reason for reason in reasons if not reason.is_symptom]
     elif verdict.fault is FaultClass.HANG:
         sentence = _describe_hang(on_nodes, incident, verdict, evidence)
     elif failure is not None and verdict.rank is not None and verdict.fault in {FaultClass.CRASH, FaultClass.OUTAGE}:
@@ -71,7 +71,7 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     elif verdict.fault is FaultClass.PREEMPTION:
         sentence = f"preemption of {_without_ids(incident.headline)}"
 
-    details = [*_describe_exit(failure), *map(_without_ids, reasons)]
+    details = [*_describe_exit(failure), *(_without_ids(reason.text) for reason in reasons)]
     return truncate_line(sentence or _without_ids(incident.headline)), details
 
 
@@ -156,8 +156,7 @@ def _describe_hang(on_nodes: str, incident: Incident, verdict: Verdict, evidence
 
     if stall is None:
         return None
-    # After a long hang, the incident's headline is the verdict's followed by "; ended after ...".
-    duration = incident.headline.removeprefix(verdict.headline) if verdict.headline in incident.headline else ""
+    duration = describe_end_of_hang(incident.lasted_s)
     # A proof ends the attempt before any stack is taken, so the line may have come only with the rank's failure.
     line = stall.where or (failure.where if failure is not None else None)
     return describe_hang(stall, line) + (on_nodes if verdict.rank is not None else "") + duration

@@ -8,7 +8,7 @@ The evidence is the ranks' `failures`, the `lost_nodes`, the hang detector's rep
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -25,6 +25,7 @@ from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.choice import find_root_cause
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
 from zrun.decisions.root_cause.disagreement import attribute_to_paths, find_unreported_exits
+from zrun.decisions.root_cause.formatting import Reason
 from zrun.decisions.root_cause.growth import attribute_to_growth
 from zrun.decisions.root_cause.hardware import attribute_to_hardware
 from zrun.decisions.root_cause.own_exit import attribute_to_exit
@@ -33,8 +34,21 @@ from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.account import IDLE_PAUSE_S
 
-PEER_LOST: Final = "a rank lost contact with a peer"
+_PEER_LOST: Final = "a rank lost contact with a peer"
 """The headline while a symptom is all that is known. A dead node takes seconds longer to prove."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Headline:
+    """An incident's headline, with the facts that it states."""
+
+    text: str
+    awaits_cause: bool = False
+    lasted_s: float | None = None
+    names_paths: bool = False
+
+    def apply_to(self, incident: Incident) -> None:
+        incident.set_headline(self.text, awaits_cause=self.awaits_cause, lasted_s=self.lasted_s)
 
 
 def current_incident(job: Job) -> Incident | None:
@@ -57,13 +71,13 @@ def confirm_incident(context: EventContext, failures: Sequence[Failure], lost_no
     verdict = _reclassify(context.job, verdict, lost_nodes, failures)
     verdict = attribute_to_paths(verdict, failures, hang_report, None)  # the ranks may have run different code
     has_cause = verdict.failure is not None or verdict.fault is FaultClass.OOM
-    headline = summary if summary and not has_cause else _headline(context.job, verdict)
+    headline = _Headline(summary) if summary and not has_cause else _headline(context.job, verdict)
 
     if incident is None:
-        incident = context.open_incident(verdict.fault, headline)
+        incident = context.open_incident(verdict.fault, headline.text, has_paths=headline.names_paths)
     incident.suspicion = False
     incident.fault = verdict.fault
-    incident.headline = headline
+    headline.apply_to(incident)
     incident.verdict = verdict
     incident.failures = list(failures)
     incident.lost_nodes = lost_nodes
@@ -95,7 +109,7 @@ def update_verdict(context: EventContext) -> None:
     if verdict != incident.verdict:
         incident.verdict = verdict
         incident.fault = verdict.fault
-        incident.headline = _headline(context.job, verdict)
+        _headline(context.job, verdict).apply_to(incident)
         context.update_incident(incident)
         if context.job.stage is Stage.SETTLING:  # while evidence is collected, the job's status shows the headline
             context.set_reason(incident.headline)
@@ -165,8 +179,8 @@ def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
 
 
 def _after_main_reason(verdict: Verdict, reasons: Sequence[str]) -> Verdict:
-    """Insert further reasons into the verdict's list, `because`, in which the main reason stays first."""
-    return replace(verdict, because=(*verdict.because[:1], *reasons, *verdict.because[1:]))
+    """Insert further reasons into the verdict's list, in which the main reason stays first."""
+    return replace(verdict, reasons=(*verdict.reasons[:1], *map(Reason, reasons), *verdict.reasons[1:]))
 
 
 def _ran_before(job: Job) -> bool:
@@ -221,17 +235,17 @@ def _reclassify_flapping(job: Job, verdict: Verdict, lost_nodes: Sequence[str]) 
         return verdict
 
     because = f"{', '.join(lost_again)} was already lost and rejoined earlier in this launch"
-    return replace(verdict, fault=FaultClass.MEMBERSHIP, because=(*verdict.because, because))
+    return replace(verdict, fault=FaultClass.MEMBERSHIP, reasons=(*verdict.reasons, Reason(because)))
 
 
-def _headline(job: Job, verdict: Verdict) -> str:
+def _headline(job: Job, verdict: Verdict) -> _Headline:
     """Return the verdict's headline, unless it blames a lost peer's symptom while other nodes may yet explain it."""
     incident = current_incident(job)
     # If zrun has waited long after the suspicion (`stood_s`), add how long the hang has lasted in all. The verdict
     # only tells the time until its detection.
     if verdict.fault is FaultClass.HANG and incident is not None and incident.stood_s >= IDLE_PAUSE_S:
         lasted_s = (incident.detected_s or 0.0) + incident.stood_s
-        return f"{verdict.headline}; ended after {format_duration(lasted_s)}"
+        return _Headline(verdict.headline + describe_end_of_hang(lasted_s), lasted_s=lasted_s)
 
     # An error such as "connection reset by peer" is only a symptom. Until the attempt is `down` on all nodes, another
     # node may yet report the cause. With `paths`, the cause is known: the ranks have run different code.
@@ -241,4 +255,11 @@ def _headline(job: Job, verdict: Verdict) -> str:
     awaits_other_nodes = (
         job.latest_attempt is not None and len(job.latest_attempt.assignments) > 1 and not job.latest_attempt.down
     )
-    return PEER_LOST if is_symptom and awaits_other_nodes and not verdict.paths else verdict.headline
+    if is_symptom and awaits_other_nodes and not verdict.paths:
+        return _Headline(_PEER_LOST, awaits_cause=True)
+    return _Headline(verdict.headline, names_paths=bool(verdict.paths))
+
+
+def describe_end_of_hang(lasted_s: float | None) -> str:
+    """Return the clause that follows the description of a long hang, or "" for None."""
+    return "" if lasted_s is None else f"; ended after {format_duration(lasted_s)}"

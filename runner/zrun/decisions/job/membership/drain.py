@@ -13,6 +13,7 @@ from zrun.decisions.job.membership.rank_move import propose_move
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.job.state import Job, NodeAssignment
 from zrun.decisions.job.stop import restart_gracefully
+from zrun.decisions.root_cause.formatting import Reason
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.transitions import ACTIVE_STAGES, Stage
 
@@ -51,14 +52,13 @@ def drain_nodes(context: EventContext) -> None:
         # The incident names the first of the nodes. No rank has failed, so its verdict has no failures to list.
         node, why = min(unhealthy.items())
         incident = context.open_incident(FaultClass.HARDWARE, f"node {node}: {why}")
-        because = ("the node reported this before any rank failed",)
         incident.verdict = Verdict(
             FaultClass.HARDWARE,
             rank=None,
             node=node,
             failure=None,
             headline=incident.headline,
-            because=because,
+            reasons=(Reason("the node reported this before any rank failed"),),
             followed=(),
             alike=(),
             same_as="",

@@ -23,6 +23,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
 from zrun.decisions.job.membership.exclusion import can_continue_without, exclude, find_replacements
 from zrun.decisions.job.state import AttemptRecord, Incident, Job, StartCheck
+from zrun.decisions.root_cause.formatting import Reason
 from zrun.decisions.root_cause.hardware import blame_node, names_culprit
 from zrun.decisions.scheduling.node_check import ROUNDS, round_limit_s
 from zrun.decisions.transitions import TRAINING
@@ -152,12 +153,12 @@ def handle_nodes_checked(context: EventContext, event: NodesChecked) -> None:
     context.cancel_timers(NODE_CHECK)
     _report_slow_nodes(context, event)
 
-    verdict = replace(incident.verdict, because=(*incident.verdict.because, f"node check: {event.summary}"))
+    verdict = replace(incident.verdict, reasons=(*incident.verdict.reasons, Reason(f"node check: {event.summary}")))
     if culprit := next((node for node in event.faulty if job.latest_attempt.assignment_of(node)), None):
         verdict = blame_node(verdict, culprit, f"failed the node check: {event.faulty[culprit]}")
     incident.verdict = verdict
     incident.fault = verdict.fault
-    incident.headline = verdict.headline
+    incident.set_headline(verdict.headline)
 
     for node, problem in event.faulty.items():
         why = f"the node check after incident {incident.number} of {job.job}"

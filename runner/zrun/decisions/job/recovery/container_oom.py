@@ -10,6 +10,7 @@ from dataclasses import replace
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_size
 from zrun.decisions.job.state import Job
+from zrun.decisions.root_cause.formatting import Reason
 from zrun.decisions.root_cause.verdict import Verdict
 
 
@@ -25,6 +26,6 @@ def attribute_to_container_oom(job: Job, verdict: Verdict, lost_nodes: Sequence[
         fault=FaultClass.OOM,
         node=node,
         headline=f"the container of {node} has probably run out of memory",
-        because=(why, *verdict.because[1:]),
+        reasons=(Reason(why), *verdict.reasons[1:]),
         same_as="container out of memory",
     )

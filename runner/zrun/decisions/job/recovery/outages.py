@@ -20,6 +20,7 @@ from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_duration
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
+from zrun.decisions.root_cause.formatting import Reason
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.transitions import Stage
 from zrun.spec.field_types.units import show_duration
@@ -82,7 +83,7 @@ def attribute_to_outage(job: Job, verdict: Verdict, *, has_lost_node: bool) -> V
     else:
         return verdict
     # `because` lists the reasons for the user. The main one stays first.
-    return replace(verdict, fault=FaultClass.OUTAGE, because=(*verdict.because[:1], why, *verdict.because[1:]))
+    return replace(verdict, fault=FaultClass.OUTAGE, reasons=(*verdict.reasons[:1], Reason(why), *verdict.reasons[1:]))
 
 
 def _failed_in_set_up(job: Job, failure: Failure) -> bool:
