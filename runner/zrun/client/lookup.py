@@ -191,7 +191,7 @@ class Target:
         pending = {"job": self.job, "name": self.name, "state": "PENDING", "attempts": [], "incidents": []}
         return {**(verdict or pending), **self._explain_silence(verdict), "live": False}
 
-    def _explain_silence(self, verdict: dict[str, Any]) -> dict[str, str]:
+    def _explain_silence(self, verdict: dict[str, Any]) -> dict[str, str | None]:
         """Return the fields that say why no coordinator answers for an unfinished job.
 
         `state` stays the last known one, which would pass for the present. `condition` is shown in its place.
@@ -210,7 +210,7 @@ class Target:
 
         last_known = f"{why}; last known: {verdict.get('reason') or verdict.get('state')}" if verdict else ""
         reason = "; ".join(filter(None, [self.crash_loop(), last_known]))
-        return changes | {"reason": reason or "no status reported yet"}
+        return changes | {"reason": reason or "no status reported yet", "reason_code": None}
 
 
 def as_shown(status: StatusView) -> StatusView:

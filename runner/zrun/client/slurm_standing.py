@@ -189,6 +189,8 @@ class Standing:
             changes["reason"] = f"{self.describe()} before it began the run"
             if self.slurm_state != "CANCELLED":
                 changes["reason"] += f"; see {self.record['log'] or 'its log'}"
+        if changes:
+            changes["reason_code"] = None  # it belongs to the stored reason
         return status | changes
 
     def _pending_status(self, last: StatusView) -> dict[str, Any]:
@@ -215,6 +217,7 @@ class Standing:
             "state": JobState.PENDING,
             "condition": condition,
             "reason": "; ".join(parts),
+            "reason_code": None,
             "live": True,
             "nodes": [],
             "exit_code": None,

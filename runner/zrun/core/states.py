@@ -25,6 +25,26 @@ class JobState(StrEnum):
 FINAL: Final = frozenset({JobState.SUCCEEDED, JobState.FAILED, JobState.STOPPED, JobState.PREEMPTED})
 
 
+class ReasonCode(StrEnum):
+    """Names those reasons of a job's state on which a program acts, so that it need not match their wording."""
+
+    NO_STEP_SEEN = "no-step-seen"
+    BEGAN = "began"
+    """The attempt has taken its first step, and is not known to have resumed."""
+    SUSPECTED = "suspected"
+    SUSPICION_WITHDRAWN = "suspicion-withdrawn"
+    AWAITING_EXITS = "awaiting-exits"
+    """The ranks of a failed attempt have yet to exit."""
+    AWAITING_CLEANUP = "awaiting-cleanup"
+    """Likewise, but they are in the script's cleanup."""
+    AWAITING_OLD_RANKS = "awaiting-old-ranks"
+    """The next attempt cannot start, because ranks of an earlier one may be alive."""
+    STOP_REQUESTED = "stop-requested"
+    """The reason says no more than why the job is to stop."""
+    WAIT_EXPIRED = "wait-expired"
+    """The job ends, because it has waited for missing nodes for all of `placement.wait`."""
+
+
 class FaultClass(StrEnum):
     """Which budget an incident is charged to."""
 

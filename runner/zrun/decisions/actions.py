@@ -8,7 +8,7 @@ Actions never leave the process, so they are dataclasses.
 from dataclasses import dataclass
 from typing import Any
 
-from zrun.core.states import FaultClass, JobState
+from zrun.core.states import FaultClass, JobState, ReasonCode
 from zrun.wire.order import JobOrder
 
 
@@ -29,6 +29,7 @@ class PublishState:
     state: JobState
     reason: str
     because: int
+    reason_code: ReasonCode | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,8 +28,8 @@ from zrun.core import env
 from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL, JobState
-from zrun.decisions.job.membership.placement import HOST, WAIT_EXPIRED, WORKLOAD
+from zrun.core.states import FINAL, JobState, ReasonCode
+from zrun.decisions.job.membership.placement import HOST, WORKLOAD
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import JobStatus
 from zrun.launch import runs
@@ -91,7 +91,7 @@ def _gave_up_waiting(status: JobStatus) -> bool:
 
     Such a job must not be resumed at once, or it would hold the other pods' GPUs forever.
     """
-    if status["state"] != JobState.PREEMPTED or not status["reason"].startswith(WAIT_EXPIRED):
+    if status["state"] != JobState.PREEMPTED or status.get("reason_code") != ReasonCode.WAIT_EXPIRED:
         return False
     console.say(f"zrun: {status['reason']}; failing the workload; delete it and apply it again to resume")
     return True

@@ -14,7 +14,7 @@ from zrun.client.lookup import Target, running_launch
 from zrun.client.stored import read_launches, read_spec
 from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, NotFoundError, UsageError, ZrunError
-from zrun.core.states import JobState
+from zrun.core.states import JobState, ReasonCode
 from zrun.decisions.final_save import SaveTimes
 from zrun.decisions.views.decoding import StatusView, last_incident
 from zrun.launch import stop_requests
@@ -189,9 +189,9 @@ class JobStopper:
 
     def is_stop_known(self, status: StatusView) -> bool:
         """Whether the user has been told of this stop already, so that the viewer need not print its reason."""
-        # `_request` has announced this viewer's own request. But a reason of the form "stop requested; ..." says more,
-        # and so does an open incident.
-        has_news = "; " in status["reason"] or last_incident(status)["open"]
+        # `_request` has announced this viewer's own request. But a reason with a remark on the stop says more, and so
+        # does an open incident.
+        has_news = status.get("reason_code") != ReasonCode.STOP_REQUESTED or last_incident(status)["open"]
         if self._last_request is not None and not has_news:
             return True
         # A job that takes no steps and has launches only runs a command. Those launches announce the stop themselves.

@@ -4,7 +4,6 @@ A *stage* is a state with its reason. A recovery passes through several stages, 
 printed once, and the stages after it are held back, so that a quick recovery takes few lines.
 """
 
-import re
 import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -14,7 +13,7 @@ from zrun.cli.output.display import Display
 from zrun.cli.output.incident_text import first_line, list_details
 from zrun.cli.output.stall_lines import StallLines
 from zrun.cli.output.verdict_rows import format_message
-from zrun.core.states import FINAL, FaultClass, JobState
+from zrun.core.states import FINAL, FaultClass, JobState, ReasonCode
 from zrun.core.strings.formatting import format_duration, format_ranks
 from zrun.decisions.views.account import SUSPECTED_HANG, is_notable, without_cause
 from zrun.decisions.views.decoding import StatusView, last_incident
@@ -25,12 +24,9 @@ QUIET_S: Final = 2.0
 SLOW_STAGE_S: Final = 5.0
 """A stage between the cause of a recovery and the resume is shown only once it has lasted this long."""
 
-_AWAITING_EXITS_TEXT: Final = "waiting for the workers"
-_CLEANUP_TEXT: Final = "the script's cleanup"
+_AWAITING_RANKS: Final = (ReasonCode.AWAITING_EXITS, ReasonCode.AWAITING_CLEANUP, ReasonCode.AWAITING_OLD_RANKS)
 _CLEANUP_DELAY_S: Final = 1.0
 """The script's cleanup may last for minutes, so the error is not held back for longer than this while it runs."""
-_RESUME: Final = re.compile(r"attempt (?P<attempt>\d+) (?:resumed|began) at ")
-_WITHDRAWN: Final = re.compile(r"attempt \d+ made progress again after (?P<seconds>[\d.]+) s")
 _ORDINARY_STATES: Final = (JobState.SETUP, JobState.STARTING, JobState.RUNNING)
 
 
@@ -53,6 +49,8 @@ class StateLines:
 
         self._last_handled_stage: tuple[str, str] = ("", "")
         """The state and the reason that were last dealt with, whether printed or held back."""
+        self._was_suspected = False
+        """Whether that reason is a suspected hang."""
         self._held_stage: _Stage | None = None
         """The stage that is not shown yet."""
         self._cause_incomplete_since: float | None = None
@@ -78,12 +76,15 @@ class StateLines:
         self._last_attempt = past["attempt"] if past["state"] else None
         self._last_resumed_attempt = past["attempt"]
         if has_new_coordinator:  # it begins with the state in which the job was interrupted
-            self._last_handled_stage = (past["state"], past["reason"])
+            self._note_handled(past)
+
+    def _note_handled(self, status: StatusView) -> None:
+        self._last_handled_stage = (status["state"], status["reason"])
+        self._was_suspected = status.get("reason_code") == ReasonCode.SUSPECTED
 
     def show(self, status: StatusView, now: float) -> None:
         """Print what is new about the job's state. A final state is left to the verdict."""
         state = status["state"]
-        reason = status["reason"]
         self._show_missed_recoveries(status)
 
         incident = last_incident(status)
@@ -94,18 +95,17 @@ class StateLines:
         if state == JobState.PENDING and now < self._quiet_until:
             return
 
-        is_suspected = state in _ORDINARY_STATES and reason.startswith("suspected: ")
+        is_suspected = state in _ORDINARY_STATES and status.get("reason_code") == ReasonCode.SUSPECTED
         if state not in FINAL and not is_suspected and not self._is_unannounced_start(status):
             self._show_state(status, incident, now)
         if (stall := status.get("stall")) is not None:
             self._show_stall(status, stall)
         elif is_suspected:  # a slow rank, or a proof on which zrun may not act
-            self._show_suspicion(status, incident, reason)
+            self._show_suspicion(status, incident)
 
     def _is_unannounced_start(self, status: StatusView) -> bool:
         """Whether this is an ordinary first start, which gets no lines if the ranks write straight to the terminal."""
-        _, last_reason = self._last_handled_stage
-        if last_reason.startswith("suspected"):
+        if self._was_suspected:
             return False  # the user was told of a possible hang, and must learn that the job runs again
         return (
             self._display.output_passthrough is not None
@@ -128,19 +128,21 @@ class StateLines:
         """
         state = status["state"]
         reason = status["reason"]
+        code = status.get("reason_code")
 
         # Wait a little for the whole cause, so that it can be printed in one line.
         began = now if self._cause_incomplete_since is None else self._cause_incomplete_since
         is_incomplete = _is_restart_in_doubt(status, incident) or _awaits_source_line(status, incident)
         self._cause_incomplete_since = began if is_incomplete else None
-        if is_incomplete and now - began < (_CLEANUP_DELAY_S if _CLEANUP_TEXT in reason else SLOW_STAGE_S):
+        if is_incomplete and now - began < (_CLEANUP_DELAY_S if code == ReasonCode.AWAITING_CLEANUP else SLOW_STAGE_S):
             return
 
         previous_state, previous_reason = self._last_handled_stage
-        self._last_handled_stage = (state, reason)
+        was_suspected = self._was_suspected
+        self._note_handled(status)
         if state != previous_state or reason != previous_reason:
             self._held_stage = None
-            if previous_state == state and "made progress again" in reason and "suspected" not in previous_reason:
+            if previous_state == state and code == ReasonCode.SUSPICION_WITHDRAWN and not was_suspected:
                 return  # a suspected hang has ended before it was announced, so its end is no news
             self._print_or_hold(status, incident, previous_state, began=began, now=now)
         self._print_held_stage_if_slow(now)
@@ -158,7 +160,7 @@ class StateLines:
         reason = status["reason"]
         cause = incident["headline"]
         rest_of_reason = without_cause(reason, cause)
-        awaits_exits = _AWAITING_EXITS_TEXT in rest_of_reason
+        awaits_exits = status.get("reason_code") in _AWAITING_RANKS
 
         if cause and cause in reason and self._note_cause_if_new(incident):
             # A new cause is always printed. If the rest is only the wait for the ranks to exit, that part is held.
@@ -170,16 +172,13 @@ class StateLines:
         elif awaits_exits or state == previous_state == JobState.RECOVERING or _starts_again(status):
             # These are the routine stages between the cause and the resume.
             self._held_stage = _Stage(now, state, rest_of_reason) if rest_of_reason else None
+        elif status.get("reason_code") == ReasonCode.SUSPICION_WITHDRAWN and self._suspects:
+            # Unlike the job's reason, this line names the suspects that were announced.
+            suspects = format_ranks(self._suspects)
+            pause = format_duration(status.get("last_pause_s") or 0.0)
+            self._print_state(state, f"{suspects} made progress again after {pause}; it was no hang")
         elif rest_of_reason or state != previous_state:  # otherwise the line would say nothing new
-            self._print_state(state, self._name_resumed_ranks(rest_of_reason))
-
-    def _name_resumed_ranks(self, reason: str) -> str:
-        """Reword the reason with which a suspicion is withdrawn, so that it names the suspects."""
-        withdrawn = _WITHDRAWN.fullmatch(reason)
-        if withdrawn is None or not self._suspects:
-            return reason
-        pause = format_duration(float(withdrawn["seconds"]))
-        return f"{format_ranks(self._suspects)} made progress again after {pause}; it was no hang"
+            self._print_state(state, rest_of_reason)
 
     def _print_cause(
         self, status: StatusView, state: str, incident: IncidentSummary, rest_of_reason: str, *, age_s: float = 0.0
@@ -218,24 +217,22 @@ class StateLines:
         if line := self._stall_lines.line_for(stall, status["now_s"], status["job"]):
             is_suspected = stall["incident"] is not None
             if is_suspected:
-                self._last_handled_stage = (status["state"], status["reason"])
+                self._note_handled(status)
                 self._announced_incident = stall["incident"]
                 self._suspects = stall["ranks"]
             self._display.message(line, "yellow" if is_suspected else None)
 
-    def _show_suspicion(self, status: StatusView, incident: IncidentSummary, reason: str) -> None:
+    def _show_suspicion(self, status: StatusView, incident: IncidentSummary) -> None:
         """Announce a possible hang once it has lasted, and again only if its suspects or their source line change."""
         key = "suspected", incident["id"], incident["where"], incident["busy"], *incident["ranks"]
         if key not in self._shown_causes and is_notable(incident, status["now_s"]):
             self._shown_causes.add(key)
-            self._last_handled_stage = (status["state"], reason)
+            self._note_handled(status)
             details = {} if incident["id"] == self._announced_incident else list_details(incident, status["job"])
             self._announced_incident = incident["id"]
             self._suspects = incident["ranks"]
 
-            plan = without_cause(reason.removeprefix("suspected: "), incident["headline"])
-            if plan.startswith("("):  # the remark that a setting forbids any action
-                plan = plan[1:-1]
+            plan = incident.get("plan", "")
             message = format_message(f"{SUSPECTED_HANG}: {first_line(incident)}", {**details, "next": plan})
             self._display.message(f"{time.strftime('%H:%M:%S')} {message}", "yellow")
 
@@ -252,12 +249,12 @@ class StateLines:
 
     def _show_missed_resume(self, status: StatusView, incident: IncidentSummary, *, has_earlier_status: bool) -> None:
         """Print a new resolution such as "attempt 2 resumed at step 40", unless the job's reason still says that."""
-        resume = _RESUME.match(incident["resolution"] or "")
-        if resume is None or int(resume["attempt"]) <= self._last_resumed_attempt:
+        attempt = incident.get("recovered_in") or 0
+        if attempt <= self._last_resumed_attempt:
             return
-        self._last_resumed_attempt = int(resume["attempt"])
-        if has_earlier_status and not status["reason"].startswith(resume.group()):
-            self._print_state(JobState.RUNNING, resume.string)
+        self._last_resumed_attempt = attempt
+        if has_earlier_status and incident["resolution"] != status["reason"]:
+            self._print_state(JobState.RUNNING, incident["resolution"] or "")
 
 
 def _is_restart_in_doubt(status: StatusView, incident: IncidentSummary) -> bool:
@@ -283,5 +280,6 @@ def _awaits_source_line(status: StatusView, incident: IncidentSummary) -> bool:
 def _starts_again(status: StatusView) -> bool:
     """Whether the job is starting a further attempt on the same nodes. A start on other nodes is always shown."""
     nodes = [attempt["nodes"] for attempt in status["attempts"]]
-    starting = status["state"] in (JobState.SETUP, JobState.STARTING) or "no step seen" in status["reason"]
+    has_no_step = status.get("reason_code") == ReasonCode.NO_STEP_SEEN
+    starting = status["state"] in (JobState.SETUP, JobState.STARTING) or has_no_step
     return starting and len(nodes) > 1 and nodes[-1] == nodes[-2]

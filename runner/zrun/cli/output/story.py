@@ -8,9 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from zrun.cli.output.console import format_duration, size
-from zrun.core.states import name_fault
+from zrun.core.states import ReasonCode, name_fault
 from zrun.core.strings.formatting import format_list, truncate
 from zrun.decisions.views.account import describe_skipped, name_skipped, without_cause
+from zrun.migrations.wording import upgrade_logged_decision
 
 _Record = dict[str, Any]
 _INTERNAL: Final = frozenset(
@@ -18,7 +19,9 @@ _INTERNAL: Final = frozenset(
     | {"budgets-refilled", "patience-over", "checkpoints-pruned", "store-moved", "submitted-again"}
 )
 """Decisions that are bookkeeping, or that the job's next state repeats. Unknown decisions are shown."""
-_HIDDEN_KEYS: Final = frozenset({"n", "ts", "at", "because", "event", "decision", "remark", "job"})
+_HIDDEN_KEYS: Final = frozenset(
+    {"n", "ts", "at", "because", "event", "decision", "remark", "job", "reason_code", "has_paths"}
+)
 _EMPTY: Final[tuple[Any, ...]] = (None, "", [], {}, False)
 _WORDING: Final[dict[str, Callable[[_Record], str]]] = {
     "Submitted": lambda _: "submitted",
@@ -56,7 +59,7 @@ class Story:
             if name in _WORDING:
                 return _WORDING[name](record)
             if name in {"state", "incident-opened", "incident-closed"}:
-                return self._tell_incident_or_state(name, record)
+                return self._tell_incident_or_state(name, upgrade_logged_decision(record))
         except (KeyError, TypeError):
             pass  # a record of another version is shown as it is
         if "event" in record or name in _INTERNAL:
@@ -79,7 +82,7 @@ class Story:
         self._state = record["state"]
         reason = without_cause(record["reason"], self._cause)
         # An empty reason, or the routine wait for the ranks, adds nothing. So only a change of state is shown.
-        if not reason or "waiting for the workers on" in reason:
+        if not reason or record["reason_code"] in (ReasonCode.AWAITING_EXITS, ReasonCode.AWAITING_CLEANUP):
             return "" if previous_state == self._state else self._state
         return f"{self._state}: {reason}"
 

@@ -211,7 +211,13 @@ def decision_line(entry: Entry, action: Action) -> dict[str, Any]:
             order = _order(action.order)
             return {**line, "decision": "order", "node": action.node, "boot": action.boot, "order": order}
         case PublishState():
-            return {**line, "decision": "state", "state": action.state, "reason": action.reason}
+            return {
+                **line,
+                "decision": "state",
+                "state": action.state,
+                "reason": action.reason,
+                "reason_code": action.reason_code,
+            }
         case OpenIncident():
             return {
                 **line,

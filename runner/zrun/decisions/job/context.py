@@ -3,7 +3,7 @@
 from collections import deque
 from typing import Any
 
-from zrun.core.states import FaultClass
+from zrun.core.states import FaultClass, ReasonCode
 from zrun.decisions.actions import Action, CloseIncident, FinishJob, OpenIncident, RecordEvent, UpdateIncident
 from zrun.decisions.job.membership.placement import Readiness
 from zrun.decisions.job.state import Incident, Job
@@ -35,7 +35,7 @@ class EventContext:
             raise AssertionError("no job was submitted")
         return self.job.spec
 
-    def transition(self, stage: Stage, reason: str) -> None:
+    def transition(self, stage: Stage, reason: str, code: ReasonCode | None = None) -> None:
         """Move to `stage`. Raises IllegalTransitionError, with the recent history, if that is not allowed."""
         if stage not in TRANSITIONS[self.job.stage]:
             raise IllegalTransitionError(self.job.stage, stage, list(self._history))
@@ -43,7 +43,7 @@ class EventContext:
         self.attribute_time(self.job.stage)
         self.readiness = None
         self.job.stage = stage
-        self.job.reason = reason
+        self.set_reason(reason, code)
 
     def attribute_time(self, stage: Stage) -> None:
         """Add the time since `job.stage_since` to the total of `stage`, and start the next interval now."""
@@ -52,9 +52,10 @@ class EventContext:
             self.job.latest_attempt.running_s += self.now - self.job.stage_since
         self.job.stage_since = self.now
 
-    def set_reason(self, reason: str) -> None:
+    def set_reason(self, reason: str, code: ReasonCode | None = None) -> None:
         """Change the job's reason without changing its stage."""
         self.job.reason = reason
+        self.job.reason_code = code
 
     def record(self, what: str, /, **fields: Any) -> None:
         """Have a line added to the job's events.jsonl."""
@@ -102,10 +103,10 @@ class EventContext:
             self.actions.append(CloseIncident(incident.number, resolution, self.number))
         return incident
 
-    def finish(self, stage: Stage, reason: str) -> None:
+    def finish(self, stage: Stage, reason: str, code: ReasonCode | None = None) -> None:
         """End the job in a final stage, appending any unkillable processes to the reason."""
         reason = "; ".join([reason, *self.job.unkillable_processes])
-        self.transition(stage, reason)
+        self.transition(stage, reason, code)
         self.close_incident(f"the job ended {stage.upper()}: {reason}")
         self.job.timers.clear()
         self.job.pending_stop = None

@@ -13,6 +13,7 @@ cause, which `update_verdict` computes from the evidence so far.
 """
 
 from zrun.core.diagnosis.risk_consequences import describe_risk
+from zrun.core.states import ReasonCode
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
 from zrun.decisions.job.context import EventContext
@@ -71,7 +72,10 @@ def advance_ending(context: EventContext) -> None:
     active_nodes = describe_active_nodes(job)
     if active_nodes:
         awaited = "finish the script's cleanup" if attempt.blocks.in_block else "exit"
-        context.set_reason(f"{incident.headline}; waiting for the workers on {', '.join(active_nodes)} to {awaited}")
+        context.set_reason(
+            f"{incident.headline}; waiting for the workers on {', '.join(active_nodes)} to {awaited}",
+            ReasonCode.AWAITING_CLEANUP if attempt.blocks.in_block else ReasonCode.AWAITING_EXITS,
+        )
         return
 
     if unhealthy_members(job):  # a health report may have arrived after the last failure

@@ -48,6 +48,7 @@ from collections import deque
 from typing import Final
 
 from zrun.core.ids import JobId
+from zrun.core.states import ReasonCode
 from zrun.decisions.actions import Action, PublishState
 from zrun.decisions.events import (
     AttemptStarted,
@@ -90,7 +91,7 @@ from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
 from zrun.decisions.job.incidents import evidence, suspicions
 from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes, reports, silence
-from zrun.decisions.job.membership.placement import WAIT_EXPIRED, Readiness, choose_spares, find_available_nodes
+from zrun.decisions.job.membership.placement import Readiness, choose_spares, find_available_nodes
 from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.job.orders import DesiredStateKey, send_desired_states
 from zrun.decisions.job.recovery import faults
@@ -137,7 +138,7 @@ class JobMachine:
             self._process(context, event)
 
         if (job.state, job.reason) != published_state:
-            context.actions.append(PublishState(job.state, job.reason, number))
+            context.actions.append(PublishState(job.state, job.reason, number, job.reason_code))
         return context.actions
 
     def _process(self, context: EventContext, event: Event) -> None:
@@ -343,7 +344,8 @@ def _handle_timer(context: EventContext, name: str) -> None:
         else:
             suspicions.handle_patience_expired(context)
     elif name == start.SHORTAGE:
-        stop.preempt(context, None, f"{WAIT_EXPIRED}: {context.job.reason}")
+        why = f"placement.wait expired: {context.job.reason}"
+        stop.preempt(context, None, why, reason_code=ReasonCode.WAIT_EXPIRED)
     elif name == exclusion.READMIT:
         exclusion.readmit_all(context)
     elif name in {persist.DEADLINE, persist.WRITER_ABSENT}:

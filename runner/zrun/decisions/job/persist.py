@@ -46,7 +46,7 @@ def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, a
     # Skip the write if there is no time, if no node has a snapshot to write, or if no resume would use that snapshot.
     if at_once or is_late or not holders or _is_state_refused(job):
         job.snapshot_write = None
-        context.finish(conclusion.stage, conclusion.reason())
+        context.finish(conclusion.stage, conclusion.reason(), conclusion.reason_code)
         return
 
     # `write_while_waiting` may have ordered a write already. Order another only if that one gave no checkpoint.
@@ -58,7 +58,8 @@ def end_job_after_persisting(context: EventContext, conclusion: Conclusion, *, a
     job.timers.clear()
     size = sum(node.snapshot.bytes for node in holders if node.snapshot is not None)
     context.set_timer(DEADLINE, write_limit_s(size))
-    context.transition(Stage.PERSISTING, f"{conclusion.cause}; writing the newest snapshot to disk")
+    reason = f"{conclusion.cause}; writing the newest snapshot to disk"
+    context.transition(Stage.PERSISTING, reason, conclusion.reason_code)
 
 
 def write_while_waiting(context: EventContext) -> None:
@@ -224,4 +225,4 @@ def _finish(context: EventContext, result: Persisted) -> None:
     if result.pruned:
         steps = format_list(result.pruned, 8)
         reason += f"; to make room, zrun deleted the older checkpoints of these steps: {steps}"
-    context.finish(conclusion.stage, reason)
+    context.finish(conclusion.stage, reason, conclusion.reason_code)

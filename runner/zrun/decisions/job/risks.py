@@ -20,13 +20,14 @@ from zrun.core.diagnosis.risks import (
     UNFINISHED_TRAINING,
     WEIGHTS_NOT_RESTORED,
 )
+from zrun.core.states import ReasonCode
 from zrun.decisions.events import ProtectionReported, RiskReported
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.running import AT_UNKNOWN_STEP
 from zrun.decisions.job.state import AttemptRecord
 from zrun.decisions.job.stop import abort
-from zrun.decisions.transitions import ACTIVE_STAGES, Stage
+from zrun.decisions.transitions import ACTIVE_STAGES
 from zrun.wire.risks import ResumeRisk, should_add
 
 _FATAL = {
@@ -49,7 +50,7 @@ def handle_protection(context: EventContext, event: ProtectionReported) -> None:
             attempt.state_refused = False
         # The ranks may find out only after some steps, when the job's reason already says where the attempt began.
         job = context.job
-        has_begun = job.stage is Stage.RUNNING and job.reason == f"attempt {attempt.number} began at step 1"
+        has_begun = job.reason_code is ReasonCode.BEGAN and attempt.number == job.attempt and attempt.first_step == 1
         if has_begun and has_resumed_at_unknown_step(attempt):
             context.set_reason(f"attempt {attempt.number} {AT_UNKNOWN_STEP}")
 

@@ -13,6 +13,7 @@ from functools import partial
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.risk_consequences import consequence_of
 from zrun.core.diagnosis.risks import WEIGHTS_DIFFER, describe_checks
+from zrun.core.states import ReasonCode
 from zrun.decisions.events import AttemptStarted, CheckpointsPruned, Suspended
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.nodes import all_members_satisfy, is_member, members
@@ -83,13 +84,13 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
 
-    origin = _describe_origin(job, current, event, tier)
+    origin, code = _describe_origin(job, current, event, tier)
     if is_correction:
-        correct_cost(context, current, origin)
+        correct_cost(context, current, origin, code)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:
         return  # the job is running already, or has moved on, as to a stop
     record_recovery(context, origin)
-    context.transition(Stage.RUNNING, f"attempt {current.number} {origin}")
+    context.transition(Stage.RUNNING, f"attempt {current.number} {origin}", code)
 
 
 def _record_start(current: AttemptRecord, event: AttemptStarted, tier: str) -> None:
@@ -110,7 +111,9 @@ def _record_start(current: AttemptRecord, event: AttemptStarted, tier: str) -> N
     current.resume_checks = weights | dict.fromkeys(event.agreed, True) | current.resume_checks
 
 
-def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, tier: str) -> str:
+def _describe_origin(
+    job: Job, current: AttemptRecord, event: AttemptStarted, tier: str
+) -> tuple[str, ReasonCode | None]:
     """Say where the attempt has started, in words that follow "attempt 2", such as "resumed at step 100"."""
     if event.resumed_step:
         previous = job.attempts[-2] if len(job.attempts) > 1 else current
@@ -120,17 +123,17 @@ def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted, ti
             and previous.highest_completed_step == event.resumed_step
         )
         checks = describe_checks(current.resume_checks, after_clean_stop=follows_clean_stop)
-        return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}"
+        return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}", None
     if not event.first_step and current.delegated:  # a rank has left its work to other processes
-        return "is running; its steps are not watched"
+        return "is running; its steps are not watched", None
     if event.first_step and has_resumed_at_unknown_step(current):
-        return AT_UNKNOWN_STEP
+        return AT_UNKNOWN_STEP, None
 
     origin = f"began at step {event.first_step}" if event.first_step else "is running; no step seen yet"
     # The first step is one that zrun leaves out because of bad data.
     if any_batch_at(event.first_step) in current.quarantined:
-        origin += " and skipped it"
-    return origin
+        return f"{origin} and skipped it", None
+    return origin, ReasonCode.BEGAN if event.first_step else ReasonCode.NO_STEP_SEEN
 
 
 def _forget_skipped_checkpoints(context: EventContext, current: AttemptRecord) -> None:

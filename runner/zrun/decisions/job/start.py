@@ -8,7 +8,7 @@ A *launch* begins when the user submits or resumes the job, and its attempts are
 
 from typing import Final
 
-from zrun.core.states import DIFFERENT_PATHS, REQUESTED, FaultClass, name_fault
+from zrun.core.states import DIFFERENT_PATHS, REQUESTED, FaultClass, ReasonCode, name_fault
 from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership.addresses import choose_addresses, move_first_node
@@ -45,7 +45,8 @@ def try_to_start(context: EventContext) -> None:
     if not busy_nodes and job.latest_attempt is not None and not job.latest_attempt.down:
         busy_nodes = describe_active_nodes(job)
     if busy_nodes:
-        context.set_reason(f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(busy_nodes)}")
+        reason = f"waiting for the workers of attempt {job.attempt} to exit: {', '.join(busy_nodes)}"
+        context.set_reason(reason, ReasonCode.AWAITING_OLD_RANKS)
         return
 
     previous_nodes = job.latest_attempt.nodes if job.latest_attempt is not None else ()
@@ -157,6 +158,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         cause=cause,
         ordered_at=context.now,
         best_before=job.best_step,
+        follows_incident=incident is not None,
         quarantined=tuple(job.quarantined),
         rollback_step=job.rollback_step,
         # The setup commands are skipped only where the same start of the agent (`boot`) has run them.

@@ -21,7 +21,7 @@ from typing import Any, Final, Literal
 
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.ids import JobId
-from zrun.core.states import FaultClass, JobState
+from zrun.core.states import FaultClass, JobState, ReasonCode
 from zrun.decisions.events import RollCalled, ScriptSaved, Suspected
 from zrun.decisions.job.block_tally import BlockTally
 from zrun.decisions.root_cause.verdict import Verdict
@@ -203,6 +203,8 @@ class AttemptRecord(_AssignmentCache):
     ordered_at: float
     best_before: int = 0
     """`Job.best_step` when the attempt was created. Getting beyond that step counts as progress."""
+    follows_incident: bool = False
+    """Its `cause` is an incident."""
     started_at: float | None = None
     """When every rank had completed a step."""
     ended_at: float | None = None
@@ -397,6 +399,8 @@ class Incident:
     """Seconds from the suspicion until it was acted on."""
     patience_left_s: float | None = None
     """The remaining patience, paused while the suspect is busy."""
+    plan: str = ""
+    """What zrun does about the suspicion, and why."""
 
     # The evidence, and the root cause that follows from it.
     failures: list[Failure] = field(default_factory=list)
@@ -421,6 +425,8 @@ class Incident:
 
     # The outcome and the cost.
     resolution: str | None = None
+    recovered_in: int | None = None
+    """The attempt whose resume or first step is the resolution."""
     closed_at: float | None = None
     detected_s: float | None = None
     """Seconds from the fault until the incident was opened."""
@@ -495,6 +501,8 @@ class PendingStop:
     """If the request came after a fault: how long the kill waits for a save in the script's cleanup."""
     spares_work: bool = False
     """After Ctrl-C at a terminal: the grace period counts from the script's last work or output."""
+    reason_code: ReasonCode | None = None
+    """That of the job's final reason, if the job has no ranks to stop."""
 
     def as_kill(self) -> "PendingStop":
         """Return the same request, but with the workers killed within 2 s instead of stopped gracefully."""
@@ -509,6 +517,7 @@ class Conclusion:
     cause: str
     saves: str = ""
     remarks: tuple[str, ...] = ()
+    reason_code: ReasonCode | None = None
 
     def reason(self, saves: str = "") -> str:
         """Return the job's final reason. `saves` replaces a description that is out of date."""
@@ -596,6 +605,7 @@ class Job:
     in_stage: dict[Stage, float] = field(default_factory=dict)
     """Seconds spent in each stage, up to `stage_since`."""
     reason: str = "not submitted yet"
+    reason_code: ReasonCode | None = None
 
     # How it was submitted or resumed.
     spec: JobSpec | None = None
@@ -692,6 +702,8 @@ class Job:
     gather_until: float | None = None
     """Until when the first attempt waits for more than the minimum number of nodes."""
     start_check: StartCheck | None = None
+    last_pause_s: float | None = None
+    """How long the ranks had shown no progress when a suspicion was last withdrawn."""
     longest_pause_s: float = 0.0
     """The longest suspected hang that resolved without intervention, from which patience is learned."""
     longest_idle_pause_s: float = 0.0

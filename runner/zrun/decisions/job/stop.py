@@ -12,6 +12,7 @@ import math
 from dataclasses import replace
 from typing import Final
 
+from zrun.core.states import ReasonCode
 from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.end import STOP
@@ -65,7 +66,7 @@ def request_stop(context: EventContext, request: PendingStop) -> None:
     saves_on_request = job.script_save is not None and job.script_save.save.obeys
     if request.hold_s >= 1 and not saves_on_request:
         hold_remark = f"; SIGTERM waits up to {request.hold_s:.0f} s for the script's next save"
-    context.transition(Stage.STOPPING, request.why + hold_remark)
+    context.transition(Stage.STOPPING, request.why + hold_remark, None if hold_remark else ReasonCode.STOP_REQUESTED)
 
 
 def _stop_immediately(context: EventContext, request: PendingStop) -> None:
@@ -76,7 +77,8 @@ def _stop_immediately(context: EventContext, request: PendingStop) -> None:
     detail = "some processes could not be killed" if job.unkillable_processes else "no process was alive"
     detail += f", the newest checkpoint is step {newest}" if newest is not None else ""
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED
-    persist.end_job_after_persisting(context, Conclusion(stage, request.why, detail), at_once=request.by_force)
+    conclusion = Conclusion(stage, request.why, detail, reason_code=request.reason_code)
+    persist.end_job_after_persisting(context, conclusion, at_once=request.by_force)
 
 
 def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingStop) -> None:
@@ -104,7 +106,7 @@ def _merge_stop_requests(context: EventContext, old: PendingStop, new: PendingSt
         spares_work=spares_work,
     )
     _set_stop_timer(context, allowed_s)
-    context.set_reason(new.why)
+    context.set_reason(new.why, ReasonCode.STOP_REQUESTED)
 
 
 def _set_stop_timer(context: EventContext, allowed_s: float) -> None:
@@ -134,7 +136,14 @@ def handle_time_limit(context: EventContext) -> None:
     request_stop(context, PendingStop("stop", End.SAVE, context.spec.stop_grace_s, why, timed_out=True))
 
 
-def preempt(context: EventContext, within_s: float | None, why: str, signal: str = "TERM") -> None:
+def preempt(
+    context: EventContext,
+    within_s: float | None,
+    why: str,
+    signal: str = "TERM",
+    *,
+    reason_code: ReasonCode | None = None,
+) -> None:
     """Stop the job with a final save, within `within_s` or `preempt.grace`, whichever is shorter."""
     grace = context.spec.preempt.grace_s
     allowed_s = grace if within_s is None else max(0.0, min(within_s, grace))
@@ -143,7 +152,8 @@ def preempt(context: EventContext, within_s: float | None, why: str, signal: str
     if not context.job.has_ended:
         # The nodes may vanish at this deadline. A second preemption can only bring it forward.
         context.job.gone_by = min(context.job.gone_by or math.inf, context.now + allowed_s)
-    request_stop(context, PendingStop("preempt", End.SAVE, allowed_s, why, signal=signal, hold_s=hold_s))
+    request = PendingStop("preempt", End.SAVE, allowed_s, why, signal=signal, hold_s=hold_s, reason_code=reason_code)
+    request_stop(context, request)
 
 
 def restart_gracefully(context: EventContext, within_s: float, why: str, hold_s: float = 0.0) -> None:

@@ -311,8 +311,12 @@ class IncidentFields(_FaultClassKey):
     unresolved: NotRequired[bool]
     """The attempt was ended on request while the suspicion still stood."""
     open: bool
+    plan: NotRequired[str]
+    """What zrun did about the suspicion while it stood, and why."""
     decision: str
     resolution: str | None
+    recovered_in: NotRequired[int | None]
+    """The attempt whose resume or first step is the `resolution`."""
     opened_at_s: float
     closed_at_s: float | None
     at: str | None
@@ -503,6 +507,8 @@ class JobVerdict(JobProgress):
     """The contents of verdict.json. `incident` is the id of the incident that failed the job."""
 
     name: str
+    reason_code: NotRequired[str | None]
+    """A `ReasonCode`, if the `reason` has one."""
     exit_code: Annotated[int, IfAbsent(-1)]
     step_s: float | None
     goodput: float | None
@@ -578,6 +584,8 @@ class JobStatus(JobVerdict):
     """Each phase's hang timeout and its source, such as {"step": "20 s (watchdog.step)"}."""
     patience_s: float
     stall: NotRequired[StallStatus | None]
+    last_pause_s: NotRequired[float | None]
+    """How long the ranks had shown no progress when a suspicion was last withdrawn."""
     submitted_at_s: float
     ended_at_s: float | None
     now_s: float

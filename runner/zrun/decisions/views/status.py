@@ -104,6 +104,7 @@ def job_view(
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
         # Without a Session, the patience shown is that for a stall in the script's own code.
         "patience_s": patience_s(job, own_code=any(not node.uses_session for node in nodes.values())),
+        "last_pause_s": None if job.last_pause_s is None else round(job.last_pause_s, 1),
         "submitted_at_s": round(job.submitted_at, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
         "now_s": round(now, 3),
@@ -160,6 +161,7 @@ def _shared_keys(
         "name": job.spec.name if job.spec is not None else "",
         "state": job.state.value,
         "reason": truncate_strings(job.reason),
+        "reason_code": None if job.reason_code is None else job.reason_code.value,
         "exit_code": int(exit_code_of(job.state, timed_out=job.timed_out)),
         "attempt": job.attempt,
         "step": _step(job, live_rows),

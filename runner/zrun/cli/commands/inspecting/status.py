@@ -22,7 +22,7 @@ from zrun.cli.output.verdict_warnings import format_way_back, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import INTERRUPTED, Target, as_shown
 from zrun.core.diagnosis.failure import FailureKind
-from zrun.core.states import FINAL, JobState
+from zrun.core.states import FINAL, REQUESTED, JobState
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.account import (
     describe_skipped,
@@ -206,7 +206,7 @@ def _newest_checkpoint(view: StatusView) -> list[str]:
 def _format_counters(view: StatusView) -> list[str]:
     restarts = view["restarts"]
     # `used` also counts the attempts that the user asked for, as with `zrun resume`. Those are shown apart.
-    resumes = sum(attempt["began_because"] == "asked for" for attempt in view["attempts"])
+    resumes = sum(attempt["began_because"] == REQUESTED for attempt in view["attempts"])
     counts = {"restart": restarts["used"] - resumes, "resume": resumes}
     parts = [f"attempt {view['attempt']}"] if view["attempt"] else []
     parts += [f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count > 0]

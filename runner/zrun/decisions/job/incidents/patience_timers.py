@@ -5,6 +5,7 @@
 3. It is idle again. BUSY runs on, and PATIENCE continues with what was left of it (`patience_left_s`).
 """
 
+from zrun.core.states import ReasonCode
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Incident
@@ -31,9 +32,17 @@ def start_timer(context: EventContext, incident: Incident, *, is_busy: bool, idl
 def announce_wait(context: EventContext, incident: Incident, deadline: float, reason: str, setting: str) -> None:
     """Say when the attempt ends. `setting` is the field of `watchdog` with which the user can change the wait."""
     wait = max(0.0, deadline - incident.opened_at)  # not what is left, because the text is read later
-    context.set_reason(
-        f"suspected: {incident.headline}; {reason}, waiting "
+    plan = (
+        f"{reason}, waiting "
         + (f"{wait:.3g} s" if wait < 120 else f"{wait / 60:.0f} min")
         + f" in all before ending the attempt (`zrun restart {context.job.job}` ends it sooner, watchdog.{setting} "
         "sets the wait)"
     )
+    announce_suspicion(context, incident, plan)
+
+
+def announce_suspicion(context: EventContext, incident: Incident, plan: str, *, is_aside: bool = False) -> None:
+    """Make a suspected hang the job's reason. `plan` says what zrun does about it, in parentheses if `is_aside`."""
+    incident.plan = plan
+    remark = f" ({plan})" if is_aside else f"; {plan}"
+    context.set_reason(f"suspected: {incident.headline}{remark}", ReasonCode.SUSPECTED)

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import structs
 
-from zrun.core.states import FaultClass
+from zrun.core.states import FaultClass, ReasonCode
 from zrun.decisions.events import Suspected, WatchInterrupted
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
 from zrun.decisions.hang.patience import full_patience_s, idle_patience_s, is_adaptive
@@ -18,7 +18,7 @@ from zrun.decisions.hang.stall_terms import Activity
 from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.incidents.diagnosis import current_incident
-from zrun.decisions.job.incidents.patience_timers import announce_wait, start_timer
+from zrun.decisions.job.incidents.patience_timers import announce_suspicion, announce_wait, start_timer
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, fail_attempt
 from zrun.decisions.job.state import Incident
 from zrun.decisions.root_cause.disagreement import summarize_paths
@@ -62,8 +62,7 @@ def _end_or_wait(context: EventContext, incident: Incident, event: Suspected) ->
     stall = event.stall
     if reason := reason_not_to_act(job, event):
         is_setting = context.spec.observe or context.spec.watchdog.on_hang == "notify"
-        remark = f" ({reason}, so no action is taken)" if is_setting else f"; {reason}, so no action is taken"
-        context.set_reason(f"suspected: {incident.headline}{remark}")
+        announce_suspicion(context, incident, f"{reason}, so no action is taken", is_aside=is_setting)
     elif event.provable or (event.timed_out and (stall is None or not is_adaptive(job))):
         fail_attempt(context)
     elif stall is not None and (is_adaptive(job) or stall.is_early):
@@ -77,7 +76,7 @@ def _wait_until_deadline(context: EventContext, incident: Incident, event: Suspe
     deadline = find_deadline(context.job, event, stall)
     context.cancel_timers(PATIENCE, BUSY)
     if deadline == NEVER:
-        context.set_reason(f"suspected: {incident.headline}; {why_never(stall)}, so no action is taken")
+        announce_suspicion(context, incident, f"{why_never(stall)}, so no action is taken")
         return
     if event.timed_out and deadline <= context.now:
         fail_attempt(context)
@@ -134,5 +133,6 @@ def _close_false_alarm(context: EventContext, event: Suspected, incident: Incide
         if not event.was_all_work:
             job.longest_idle_pause_s = max(job.longest_idle_pause_s, pause)
     context.cancel_timers(PATIENCE, BUSY)
+    job.last_pause_s = pause
     context.close_incident(f"false alarm: it made progress again after {pause:.1f} s")
-    context.set_reason(f"attempt {job.attempt} made progress again after {pause:.1f} s")
+    context.set_reason(f"attempt {job.attempt} made progress again after {pause:.1f} s", ReasonCode.SUSPICION_WITHDRAWN)

@@ -19,8 +19,6 @@ NPROC: Final = "zrun/nproc"
 """The agent label with the `--nproc-per-node` of its node's own torchrun-style command."""
 WORKLOAD: Final = "zrun/workload"
 """An agent with this label serves only jobs whose placement.labels require it: a pod has one job's image and code."""
-WAIT_EXPIRED: Final = "placement.wait expired"
-"""How the reason begins if a job was preempted because nodes were missing for too long."""
 MAX_NAMED_NODES: Final = 32
 """The reason for a wait names at most this many nodes, because it is logged again at each node's report."""
 _MAX_COUNTED_OBSTACLES: Final = 4

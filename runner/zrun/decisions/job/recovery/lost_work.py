@@ -4,6 +4,7 @@ Both are known only once the next attempt has started. If attempt 1 fails after 
 step 100, the incident has cost 20 steps. `origin` describes that start for the user, as in "resumed at step 100".
 """
 
+from zrun.core.states import ReasonCode
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.transitions import Stage
@@ -16,7 +17,12 @@ def record_recovery(context: EventContext, origin: str) -> None:
     if incident is None or current is None or incident.attempt >= current.number:
         return  # no incident is open, or it belongs to the current attempt, which has yet to recover from it
     _record_cost(context, incident, current)
+    _note_recovery(incident, current)
     context.close_incident(f"attempt {current.number} {origin}")
+
+
+def _note_recovery(incident: Incident, current: AttemptRecord) -> None:
+    incident.recovered_in = current.number if current.first_step or current.resumed_step else None
 
 
 def _record_cost(context: EventContext, incident: Incident, current: AttemptRecord) -> None:
@@ -69,18 +75,19 @@ def record_cost_of_stop(context: EventContext, current: AttemptRecord) -> None:
     context.update_incident(incident)
 
 
-def correct_cost(context: EventContext, current: AttemptRecord, origin: str) -> None:
+def correct_cost(context: EventContext, current: AttemptRecord, origin: str, code: ReasonCode | None) -> None:
     """Correct an incident that was closed before the attempt's first step and resume point were known."""
     previous_faults = [
         incident
         for incident in context.job.incidents
         if incident.attempt == current.number - 1 and not incident.suspicion
     ]
-    if previous_faults and current.cause.startswith("incident"):
+    if previous_faults and current.follows_incident:
         _record_cost(context, previous_faults[-1], current)
+        _note_recovery(previous_faults[-1], current)
         previous_faults[-1].resolution = f"attempt {current.number} {origin}"
         context.update_incident(previous_faults[-1])
     if context.job.stage is Stage.RUNNING:
-        context.set_reason(f"attempt {current.number} {origin}")
+        context.set_reason(f"attempt {current.number} {origin}", code)
         # The time that the job has so far spent in RUNNING was really part of its start.
         context.attribute_time(Stage.STARTING)
