@@ -41,6 +41,8 @@ class DiskFullError(CheckpointError):
     """The disk is full, or a quota or file size limit was reached."""
 
     code = ErrorCode.DISK_FULL
+    is_file_limit = False
+    """It was the limit on the size of one file."""
 
 
 def is_full(error: OSError) -> bool:
@@ -52,7 +54,7 @@ def lacks_room(error: BaseException) -> bool:
     """Whether a deletion could help against the error. It cannot against a limit on the size of one file."""
     if isinstance(error, OSError):
         return error.errno in {errno.ENOSPC, errno.EDQUOT}
-    return isinstance(error, DiskFullError) and error.hint != _LIMIT_HINTS[errno.EFBIG]
+    return isinstance(error, DiskFullError) and not error.is_file_limit
 
 
 def explain_error(error: OSError, path: StoragePath) -> CheckpointError:
@@ -62,7 +64,9 @@ def explain_error(error: OSError, path: StoragePath) -> CheckpointError:
     where = error.filename or path
     detail = f"{error.strerror or error} at {where} ({describe_free_space(Path(str(where)))})"
     if is_full(error):
-        return DiskFullError(f"disk full: {detail}", hint=_LIMIT_HINTS.get(error.errno or 0, SPACE_HINT))
+        disk_full = DiskFullError(f"disk full: {detail}", hint=_LIMIT_HINTS.get(error.errno or 0, SPACE_HINT))
+        disk_full.is_file_limit = error.errno == errno.EFBIG
+        return disk_full
     cause, hint = _CAUSES_AND_HINTS.get(error.errno or 0, ("", ""))
     return CheckpointError(f"cannot write{', ' if cause else ''}{cause}: {detail}", hint=hint)
 

@@ -17,6 +17,7 @@ class WriteOutcome(NamedTuple):
     """Empty after a success."""
     message: str = ""
     hint: str = ""
+    is_file_limit: bool = False
 
 
 def outcome_of(act: Callable[[], Any], path: StoragePath) -> WriteOutcome:
@@ -24,12 +25,16 @@ def outcome_of(act: Callable[[], Any], path: StoragePath) -> WriteOutcome:
     try:
         return WriteOutcome(act())
     except OSError as error:
-        failure = explain_error(error, path)
-        return WriteOutcome("", failure.code, str(failure), failure.hint)
+        return _failed(explain_error(error, path))
     except CheckpointError as error:
-        return WriteOutcome("", error.code, str(error), error.hint)
+        return _failed(error)
     except Exception as error:  # the other ranks are waiting
         return WriteOutcome("", CheckpointError.code, f"{type(error).__name__}: {message_of(error)}")
+
+
+def _failed(error: CheckpointError) -> WriteOutcome:
+    is_file_limit = isinstance(error, DiskFullError) and error.is_file_limit
+    return WriteOutcome("", error.code, str(error), error.hint, is_file_limit)
 
 
 def raise_failures(failures: Mapping[int, WriteOutcome]) -> None:
@@ -43,4 +48,7 @@ def raise_failures(failures: Mapping[int, WriteOutcome]) -> None:
     message = "; ".join(f"rank {rank}: {failures[rank].message}" for rank in ranks)
     first = failures[ranks[0]]
     kind = DiskFullError if with_full_disk else CheckpointError
-    raise kind(message, first.hint, code=first.error_code, failed_ranks=failures)
+    error = kind(message, first.hint, code=first.error_code, failed_ranks=failures)
+    if isinstance(error, DiskFullError):
+        error.is_file_limit = first.is_file_limit
+    raise error
