@@ -388,7 +388,8 @@ def test_a_signal_that_comes_twice_is_announced_in_one_line(make_run, capsys):
     viewer = Viewer(lookup.Target(folder.job, "gpt2", folder, ""), owns_job=True)
     viewer._on_signal(signal.SIGTERM)
     viewer._on_signal(signal.SIGTERM)
-    viewer._show(decode_status({"state": "STOPPING", "reason": "external SIGTERM received on a", "attempt": 1}), 0)
+    stopping = {"state": "STOPPING", "reason": "external SIGTERM received on a", "reason_code": "stop-requested"}
+    viewer._show(decode_status(stopping | {"attempt": 1}), 0)
     assert len(capsys.readouterr().err.splitlines()) == 1
     reason = "preemption requested by SIGTERM; SIGTERM waits up to 20 s for the script's next save"
     viewer._show(decode_status({"state": "STOPPING", "reason": reason, "attempt": 1}), 1)
@@ -441,14 +442,14 @@ def recovery_lines(capsys, stage_s, nodes=("a",)):
     viewer = Viewer(lookup.Target("gpt2-0000aa", "gpt2", None), owns_job=True)
     incidents, attempts = [{"attempt": 1, "headline": "killed"}], [{"nodes": ["a"]}, {"nodes": list(nodes)}]
     stages = [
-        (1, "RECOVERING", "killed; waiting for the workers on a to exit"),
-        (1, "RECOVERING", "killed: restart 1"),
-        (2, "STARTING", "attempt 2"),
-        (2, "RUNNING", "no step seen yet"),
-        (2, "RUNNING", "resumed"),
+        (1, "RECOVERING", "killed; waiting for the workers on a to exit", "awaiting-exits"),
+        (1, "RECOVERING", "killed: restart 1", None),
+        (2, "STARTING", "attempt 2", None),
+        (2, "RUNNING", "no step seen yet", "no-step-seen"),
+        (2, "RUNNING", "resumed", None),
     ]
-    for index, (attempt, state, reason) in enumerate(stages):
-        status = {"state": state, "reason": reason, "attempt": attempt, "incidents": incidents}
+    for index, (attempt, state, reason, code) in enumerate(stages):
+        status = {"state": state, "reason": reason, "reason_code": code, "attempt": attempt, "incidents": incidents}
         for now in (index * stage_s, (index + 1) * stage_s):
             viewer._show(decode_status(status | {"attempts": attempts[:attempt]}), now)
     return [line.split(" ", 2)[2] for line in capsys.readouterr().err.splitlines()]

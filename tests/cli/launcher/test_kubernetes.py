@@ -4,7 +4,7 @@ import pytest
 
 from zrun.cli.launcher import kubernetes
 from zrun.core.errors import NotFoundError, UsageError
-from zrun.decisions.job.membership.placement import WAIT_EXPIRED, WORKLOAD
+from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.render.job import FINAL_CODES
 from zrun.spec.job import JobSpec, Placement
 
@@ -68,7 +68,7 @@ def test_any_pod_fails_its_workload_once_the_wait_for_a_pod_has_expired(make_run
     """An end that it finds on arrival, or an ordinary preemption, is followed by a resume."""
     monkeypatch.setattr(kubernetes, "WATCH_S", 0.0)
     run = make_run("gpt2-0000aa", spec={"placement": {"labels": {WORKLOAD: "own"}}})
-    expired = {"state": "PREEMPTED", "reason": f"{WAIT_EXPIRED}: waiting for 1 more node"}
+    expired = {"state": "PREEMPTED", "reason": "a node has stayed away", "reason_code": "wait-expired"}
     statuses = [expired, {"state": "RUNNING"}, {"state": "PREEMPTED", "reason": "all nodes are leaving"}, expired]
     coordinator = Coordinator("")
     coordinator.status = lambda _: statuses.pop(0)

@@ -68,6 +68,7 @@ def gather_evidence(job: Job, incident: Incident, verdict: Verdict, *, recurs: b
     """Collect the evidence of an incident. With `recurs`, another attempt has ended in the same way."""
     failure = verdict.failure  # the record of the rank that has caused the incident
     evidence = Evidence(_find_cause(incident, verdict), _find_phase(job, incident, failure))
+    evidence.template_values["job"] = job.job
     evidence.template_values["at"] = _describe_place(incident, verdict, evidence.cause)
 
     if evidence.cause is Cause.OUT_OF_STEP:

@@ -186,4 +186,4 @@ def advise(job: Job, incident: Incident, *, recurs: bool) -> str:
         return ""
     evidence = gather_evidence(job, incident, incident.verdict, recurs=recurs)
     row = next((row for row in TABLE.get(evidence.cause, ()) if row.matches(evidence)), None)
-    return row.text.format(job=job.job, **evidence.template_values) if row is not None else ""
+    return row.text.format_map(evidence.template_values) if row is not None else ""
