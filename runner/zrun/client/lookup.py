@@ -29,6 +29,7 @@ from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import StatusView, decode_status
+from zrun.migrations.wording import add_reason_code
 
 if TYPE_CHECKING:
     from zrun.client.http import Client
@@ -117,7 +118,7 @@ class Target:
 
     def read_verdict(self) -> StatusView:
         """Read the final or last known status from verdict.json. Its `state` is empty if there is none."""
-        return decode_status(self.verdict_json())
+        return decode_status(add_reason_code(self.verdict_json()))
 
     def verdict_json(self) -> dict[str, Any]:
         """Return the contents of verdict.json as they are; {} if there are none."""
@@ -132,7 +133,7 @@ class Target:
 
     def status(self) -> StatusView:
         """Return the coordinator's status of the job, falling back to verdict.json with `live` false."""
-        return decode_status(self.status_json())
+        return decode_status(add_reason_code(self.status_json()))
 
     def status_json(self) -> dict[str, Any]:
         """Return the status as it was written, for `--json` and the Python client."""

@@ -2,13 +2,17 @@
 
 from msgspec.structs import replace
 
-from zrun.decisions.events import Event, RankEnded
+from zrun.decisions.events import Event, RankEnded, RiskReported
 from zrun.migrations.failures import upgrade_failure
 
 
-def upgrade_event(event: Event) -> Event:
+def upgrade_event(event: Event, job: str | None) -> Event:
     """Return the event in today's form. One that has that form already stays as it is."""
     if isinstance(event, RankEnded):
         failures = [failure if "code" in failure else upgrade_failure(failure) for failure in event.failures]
         return replace(event, failures=failures)
+    if isinstance(event, RiskReported) and job:
+        # Before 0.10.0, a rank suggested the command without the job's id.
+        hint = event.risk.hint.replace("`zrun resume`", f"`zrun resume {job}`")
+        return replace(event, risk=replace(event.risk, hint=hint))
     return event

@@ -10,7 +10,7 @@ from zrun.core.states import ReasonCode
 _CODE_BY_START: Final = {"suspected: ": ReasonCode.SUSPECTED, "placement.wait expired": ReasonCode.WAIT_EXPIRED}
 
 
-def find_reason_code(reason: str) -> ReasonCode | None:
+def _find_reason_code(reason: str) -> ReasonCode | None:
     """Return the code of an old reason. Only those are recognized on which a reader of stored data acts."""
     for start, code in _CODE_BY_START.items():
         if reason.startswith(start):
@@ -20,10 +20,15 @@ def find_reason_code(reason: str) -> ReasonCode | None:
     return ReasonCode.AWAITING_CLEANUP if reason.endswith("the script's cleanup") else ReasonCode.AWAITING_EXITS
 
 
+def add_reason_code(stored: dict[str, Any]) -> dict[str, Any]:
+    """Give a verdict or a logged state its `reason_code`, unless its writer has."""
+    return {"reason_code": _find_reason_code(str(stored.get("reason"))), **stored}
+
+
 def upgrade_logged_decision(record: dict[str, Any]) -> dict[str, Any]:
     """Add the keys that a record of events.jsonl has had since 0.11.0. A resume appends new records to old ones."""
     if record.get("decision") == "state":
-        return {"reason_code": find_reason_code(str(record.get("reason"))), **record}
+        return add_reason_code(record)
     if record.get("decision") == "incident-opened":
         return {"has_paths": str(record.get("headline")).startswith("the ranks took different paths"), **record}
     return record

@@ -131,7 +131,9 @@ def test_the_code_decides_and_the_wording_does_not():
 def test_a_journal_without_error_codes_is_still_understood():
     failure = reported(CheckpointError("/c holds checkpoints of another run")).to_dict()
     del failure["code"]
-    play = running().given(upgrade_event(RankEnded("a", 1, [failure])), heard("a", "failed", 1), heard("a", "idle", 1))
+    play = running().given(
+        upgrade_event(RankEnded("a", 1, [failure]), None), heard("a", "failed", 1), heard("a", "idle", 1)
+    )
     assert play.done().state == "FAILED"
 
 

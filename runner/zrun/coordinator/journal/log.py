@@ -194,7 +194,7 @@ class Journal:
         try:
             # The timestamp is parsed only to detect damage.
             datetime.fromisoformat(row.wall)
-            entry = Entry(row.n, row.job, float(row.at), row.wall, upgrade_event(_decoder.decode(row.event)))
+            entry = Entry(row.n, row.job, float(row.at), row.wall, upgrade_event(_decoder.decode(row.event), row.job))
         except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
             if on_damage is None:
                 problem = f"event {row.n} is damaged or was written by a newer zrun: {error}"
