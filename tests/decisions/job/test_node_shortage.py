@@ -1,8 +1,8 @@
 """placement.wait limits how long a restart waits for nodes."""
 
-from tests.decisions.playbook import After, heard, running, silent, spec_of
+from tests.decisions.playbook import After, asks, heard, running, silent, spec_of
 
-from zrun.core.states import JobState
+from zrun.core.states import JobState, ReasonCode
 from zrun.spec.job import Placement
 
 
@@ -15,6 +15,13 @@ def test_job_is_preempted_when_the_wait_expires():
     play = short_of_a_node(300)
     assert play.job.state == JobState.RECOVERING
     assert play.given(heard("a", "idle", 1), After(250)).job.state == JobState.PREEMPTED
+
+
+def test_only_the_end_after_an_expired_wait_has_its_code():
+    play = short_of_a_node(300).given(heard("a", "idle", 1), After(250))
+    assert play.job.reason_code is ReasonCode.WAIT_EXPIRED
+    job = play.given(asks("resume"), asks("preempt")).done()
+    assert (job.state, job.reason_code) == (JobState.PREEMPTED, None)
 
 
 def test_replacement_ends_the_wait():

@@ -257,6 +257,14 @@ def test_a_resume_at_an_unknown_step_is_called_so(resumed, has_loaded, is_unknow
     assert ("a resume at an unknown step" in "\n".join(format_verdict(decode_status(verdict), "/run"))) == is_unknown
 
 
+def test_a_late_report_of_a_load_corrects_the_reason_whatever_its_wording():
+    play = restart(protected())
+    assert play.job.reason == "attempt 2 began at step 1"
+    play.job.reason = "in other words"
+    job = play.given(protected(attempt=2, has_loaded=True)).job
+    assert job.reason == "attempt 2 resumed at an unknown step; its steps are counted from 1"
+
+
 def test_a_restart_before_any_training_has_lost_nothing():
     play = Playbook()
     play = fails(
