@@ -1,7 +1,11 @@
-"""One journal with the history of every job in a release's machine tests, and what the release decided."""
+"""One journal with the history of every job in a release's machine tests, and how each has ended there."""
 
+import json
+import lzma
+import tempfile
 from collections import defaultdict
 from contextlib import closing
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -11,11 +15,15 @@ from tests.errors.simulated import SimulatedJob
 from tests.golden.formats import as_json, samples
 from tests.simulation.stories import play
 
+from zrun.coordinator.embedded import launch_commands
 from zrun.coordinator.journal.log import Journal, Listener
-from zrun.decisions.actions import RecordNodeFault, SendDesiredState
-from zrun.decisions.events import Command, Event
+from zrun.decisions.events import Command, CoordinatorStarted, Event, NodeHeard, TimerFired
 from zrun.decisions.job.machine import JobMachine
+from zrun.decisions.views.status import verdict_view
+from zrun.wire.report import Doing
 
+JOURNAL = "histories.db.xz"
+ENDINGS = "endings.json.xz"
 SIMULATIONS = 30
 _DEVICE_ERRORS = ("device-side assert triggered", "uncorrectable ECC error encountered", "CUBLAS_STATUS_ALLOC_FAILED")
 
@@ -57,31 +65,46 @@ def read(path):
     return histories
 
 
-def decide(machine, entry):
-    """Handle the entry and return the resulting decisions, without any wording."""
-    actions, job = machine.handle(entry.event, entry.n, entry.at), machine.job
-    return as_json(
-        {
-            "stage": job.stage,
-            "deadline": job.due,
-            "attempts": [(a.number, a.nodes, a.outcome, a.resume, a.completed) for a in job.attempts[-2:]],
-            "incidents": [_incident(incident) for incident in job.incidents[-2:]],
-            "checkpoints": [checkpoint.step for checkpoint in job.checkpoints],
-            "quarantined": job.quarantined,
-            "budgets": (sorted(job.spent.by_class.items()), job.spent.restarts, job.spent.without_progress),
-            "orders": [
-                (action.node, _order(action.order)) for action in actions if isinstance(action, SendDesiredState)
-            ],
-            "strikes": [action.node for action in actions if isinstance(action, RecordNodeFault)],
-        }
-    )
+def replay(job, entries):
+    machine = JobMachine(job)
+    for entry in entries:
+        machine.handle(entry.event, entry.n, entry.at)
+    return machine
 
 
-def _incident(incident):
-    cause = incident.verdict and (incident.verdict.rank, incident.verdict.node, incident.verdict.followed)
-    return incident.number, incident.fault, incident.suspicion, incident.open, cause
+def describe_ending(machine, now):
+    """Return the job's verdict without its wording, and the plan with which a launch after a kill would go on."""
+    verdict = as_json(verdict_view(machine.job))
+    for incident in verdict["incidents"]:
+        incident.update(dict.fromkeys(("last_lines", "frames", "because", "details"), ()))
+
+    def send(event, at):
+        machine.handle(event, 0, at)
+
+    job = machine.job
+    send(CoordinatorStarted(), now)
+    for command in launch_commands(job, {"relaunched": True, "fenced": "Slurm"}, changed=False, just_finished=False):
+        send(command, now)
+    for number in range(job.spec.nodes_max):
+        send(NodeHeard(f"new-{number}", "new", Doing.IDLE, 0, 0, devices=tuple(range(8))), now)
+    send(TimerFired(), now + 3600)
+    order = job.nodes["new-0"].order
+    return {"verdict": verdict, "plan": as_json(order.run) if order else None}
 
 
-def _order(order):
-    run = order.run and (order.run.node_rank, order.run.nnodes, order.run.resume, order.run.fresh, order.run.lease)
-    return order.attempt, run, order.ending and order.ending.how, order.release, order.save, bool(order.spare)
+def read_release(release):
+    """Return the entries and the ending of each of the release's histories."""
+    with tempfile.TemporaryDirectory() as temporary:
+        journal = Path(temporary, "journal.db")
+        journal.write_bytes(lzma.decompress((release / JOURNAL).read_bytes()))
+        entries = read(journal)
+    endings = json.loads(lzma.decompress((release / ENDINGS).read_bytes()))
+    return {job: (entries[job], ending) for job, ending in endings.items()}
+
+
+def record_release(release):
+    with tempfile.TemporaryDirectory() as temporary:
+        record(journal := Path(temporary, "journal.db"))
+        endings = {job: describe_ending(replay(job, entries), entries[-1].at) for job, entries in read(journal).items()}
+        (release / JOURNAL).write_bytes(lzma.compress(journal.read_bytes()))
+    (release / ENDINGS).write_bytes(lzma.compress(json.dumps(endings).encode()))

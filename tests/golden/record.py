@@ -4,28 +4,14 @@ import json
 import lzma
 import subprocess
 import sys
-import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
 from tests.golden import answers, commands, failures, formats, histories, interface, runs, shown, upgrades
 from tests.golden.records import jobs
 
-from zrun.decisions.job.machine import JobMachine
-
 _ARCHIVES = (*runs.RUNS, *commands.COMMANDS, *failures.JOBS, *jobs.JOBS, *upgrades.JOBS)
 PARTS = ("interface", "formats", "histories", *_ARCHIVES, "answers", "shown")
-
-
-def record_histories(target):
-    with tempfile.TemporaryDirectory() as temporary:
-        histories.record(journal := Path(temporary) / "journal.db")
-        decisions = {}
-        for job, entries in histories.read(journal).items():
-            machine = JobMachine(job)
-            decisions[job] = [histories.decide(machine, entry) for entry in entries]
-        (target / "histories.db.xz").write_bytes(lzma.compress(journal.read_bytes()))
-    (target / "decisions.json.xz").write_bytes(lzma.compress(json.dumps(decisions).encode()))
 
 
 def release_name():
@@ -51,7 +37,7 @@ def main(parts):
         elif part == "formats":
             (target / "formats.jsonl").write_text("".join(f"{json.dumps(sample)}\n" for sample in formats.record()))
         elif part == "histories":
-            record_histories(target)
+            histories.record_release(target)
         elif part == "answers":
             answers.record(target)
         elif part == "shown":

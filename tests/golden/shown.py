@@ -103,6 +103,10 @@ def select_facts(status):
     return {name: _select(status[name], keys) for name, keys in _FACTS.items() if name in status}
 
 
+def select_plan(plan):
+    return _select(plan, _PLAN)
+
+
 def _select(value, keys):
     if keys is None or value is None:
         return value
@@ -134,8 +138,7 @@ def _resume(run, request):
         cluster.clock.continue_from(cluster.clock.now() + _LONGER_THAN_ANY_WAIT_S)
         cluster.emit(run.job, TimerFired())
         order = job.nodes["new-0"].order
-        plan = formats.as_json(order.run) if order else None
-        return {"state": job.state, "plan": _select(plan, _PLAN)}
+        return {"state": job.state, "plan": select_plan(formats.as_json(order.run) if order else None)}
 
 
 def _restart_cluster(directory):

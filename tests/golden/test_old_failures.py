@@ -6,14 +6,14 @@ from unittest.mock import MagicMock, patch
 
 import pytest
 from tests.e2e.conftest import make_job  # noqa: F401 - a fixture
-from tests.golden import formats, histories, runs
+from tests.golden import formats, runs
+from tests.support.golden.coordinators import started_coordinator
 from tests.support.golden.failures import first, ledger, run
 from tests.support.golden.releases import ROUNDING, without_new_fields
 
 from zrun.capture.saving import plan
 from zrun.client import registry
 from zrun.core.ipc.settings import RankSettings
-from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.views.status import verdict_view
 from zrun.formats.script_saves import output_folders
 from zrun.formats.step_records import Part, compare
@@ -72,11 +72,9 @@ def decided(verdict):
 
 @each_archive()
 def test_the_journal_replays_to_the_stored_verdict(run):
-    machine = JobMachine(run.job)
-    for entry in histories.read(run.journal)[run.job]:
-        machine.handle(entry.event, entry.n, entry.at)
-    now = formats.as_json(verdict_view(machine.job))
     then = json.loads(run.verdict_file.read_text())
+    with started_coordinator(run, embedded=True) as cluster:
+        now = formats.as_json(verdict_view(cluster.jobs[run.job].state))
     assert now["state"] == then["state"] == "FAILED"
     assert without_new_fields(decided(now), decided(then)) == decided(then)
 

@@ -47,7 +47,11 @@ class ArchivedRun:
         record.run_files.folder = folder
         record.chart_series = Series(folder, cluster.file_writer)  # the points of the dashboard's charts
         record.views.chart_series = record.chart_series
-        record.views.restore_from_verdict(record.run_files.read_verdict())
+        verdict = record.run_files.read_verdict()
+        if (correction := cluster.pipeline.replay_check.find_correction(record.state, verdict)) is not None:
+            record.machine.handle(correction, record.last_event_number, cluster.clock.now())
+            cluster.update_live(record)
+        record.views.restore_from_verdict(verdict)
 
         # The replay has left the clock standing at the last journaled event. The charts may have later points.
         cluster.clock.continue_from(max(cluster.clock.now(), record.chart_series.newest().get("at_s") or 0.0))

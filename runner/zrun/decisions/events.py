@@ -10,10 +10,11 @@ The coordinator makes most events from the agents' reports and its detectors' re
 `NodeStruck` and `NodeCleared` concern the whole cluster; see scheduling/node_quarantine.py.
 """
 
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
+from zrun.core.states import FaultClass, JobState, ReasonCode
 from zrun.decisions.hang.stall import Stall
 from zrun.wire.blocks import NO_BLOCKS, BlockStatus
 from zrun.wire.findings import Finding
@@ -386,6 +387,64 @@ class CoordinatorStarted(_Event, frozen=True, tag="CoordinatorStarted"):
     """Its release, which has written the events from here on."""
 
 
+class StoredNode(msgspec.Struct, frozen=True):
+    name: str
+    boot: str
+    ranks: int = 0
+
+
+class StoredAttempt(msgspec.Struct, frozen=True):
+    """An attempt that has taken place. `outcome` is None if it is unknown, or if the attempt may still be running."""
+
+    number: int
+    nodes: list[StoredNode]
+    ordered_at: float
+    ended_at: float
+    outcome: Literal["fault", "finished", "stopped", "preempted"] | None = None
+    incident: int | None = None
+    start: AttemptStarted | None = None
+    completed: int = 0
+    protection: Protection | None = None
+    risks: list[ResumeRisk] = []
+    view: dict[str, Any] = {}
+    """Its entry in the verdict, if that has its end."""
+
+
+class StoredIncident(msgspec.Struct, frozen=True):
+    number: int
+    attempt: int
+    fault: FaultClass
+    suspicion: bool
+    headline: str
+    opened_at: float
+    closed_at: float | None
+    view: dict[str, Any]
+    """Its entry in the verdict."""
+
+
+class FactsRestored(_Event, frozen=True, tag="FactsRestored"):
+    """The job's real history, from which the replay of an earlier release's events has deviated.
+
+    The fields replace those of the same name in `Job`. With None, what the replay has found stays.
+    """
+
+    state: JobState
+    reason: str
+    reason_code: ReasonCode | None
+    timed_out: bool
+    attempts: list[StoredAttempt]
+    incidents: list[StoredIncident] | None
+    checkpoints: list[CheckpointCommitted]
+    quarantined: list[str] | None
+    skipped_data: dict[str, str]
+
+    # Where the next attempt starts
+    resume: str
+    fresh: bool
+    rollback_step: int | None
+    launched_after: int
+
+
 class Waits(_Event, frozen=True, tag="Waits"):
     """Why the scheduler gives the job no more nodes; empty once the job no longer waits for other jobs."""
 
@@ -480,6 +539,7 @@ Event = (
     | Command
     | DurationOver
     | CoordinatorStarted
+    | FactsRestored
     | Waits
     | JoinAllowed
     | NodeJoined

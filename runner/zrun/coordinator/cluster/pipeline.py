@@ -43,6 +43,7 @@ from zrun.decisions.events import (
     Submitted,
 )
 from zrun.decisions.hang.roll_call import describe_rank
+from zrun.migrations.replay import ReplayCheck
 
 
 class Appender(Protocol):
@@ -85,6 +86,8 @@ class EventPipeline:
         """The number of events processed, including replayed ones."""
         self.on_decided: Callable[[str | None], None] = lambda _job: None
         """Called after each new event, so that the loop can set its timer to the job's new deadline."""
+        self.replay_check = ReplayCheck()
+        """Knows what the replayed events of another release prove."""
         self._commit_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._pending: deque[tuple[Entry, list[tuple[JobRecord, list[Action]]]]] = deque()
         """The uncommitted events, oldest first, each with the actions that every affected job has decided on."""
@@ -92,6 +95,7 @@ class EventPipeline:
     def replay(self, entry: Entry) -> None:
         """Apply a journal entry during replay, without sending anything."""
         self.committed_n = entry.n
+        self.replay_check.note(entry.job, entry.event, entry.at)
         for job, actions in self._decide(entry):
             self._run_actions(job, entry, actions, live=False)
 
@@ -224,6 +228,8 @@ class EventPipeline:
             return  # an event for all jobs has left this finished one unchanged
         if job.run_files.is_folder_deleted and not live:
             return  # a replay must not write to a deleted run directory
+        if not live and self.replay_check.is_of_other_release and job.run_files.has_event(entry.n):
+            return  # today's rules may give more lines for it, with decisions that were never made
         if live:
             self._write_queue.put(job, entry, actions)
             self._state.on_job_changed(job.id)

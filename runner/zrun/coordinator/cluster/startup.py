@@ -12,6 +12,7 @@ from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.release import RELEASE
 from zrun.decisions.events import CoordinatorStarted
 from zrun.decisions.job.membership.nodes import occupied_nodes
+from zrun.migrations.replay import ReplayCheck
 
 
 def restore_job(cluster: Cluster, n: int, saved_state: SavedState) -> None:
@@ -28,8 +29,16 @@ def restore_job(cluster: Cluster, n: int, saved_state: SavedState) -> None:
 def finish_replay(cluster: Cluster, last_n: int) -> None:
     """Finish the replay at event `last_n`: sort the jobs by submission, and rebuild the nodes' orders."""
     cluster.pipeline.committed_n = cluster.pipeline.last_n = last_n
+    _sort_jobs(cluster)
+    _rebuild_orders(cluster)
+
+
+def _sort_jobs(cluster: Cluster) -> None:
     cluster.jobs = dict(sorted(cluster.jobs.items(), key=lambda pair: pair[1].submission_stamp))
     cluster.unfinished_jobs = {name: job for name, job in cluster.jobs.items() if name in cluster.unfinished_jobs}
+
+
+def _rebuild_orders(cluster: Cluster) -> None:
     cluster.order_book.rebuild(
         (member.name, member.order_boot, job.id, member.order)
         for job in cluster.jobs.values()
@@ -39,6 +48,9 @@ def finish_replay(cluster: Cluster, last_n: int) -> None:
 
 def begin(cluster: Cluster) -> None:
     """Start after the replay: give known nodes time to reconnect, and journal CoordinatorStarted."""
+    if cluster.pipeline.replay_check.is_of_other_release:
+        _restore_facts(cluster)
+    cluster.pipeline.replay_check = ReplayCheck()  # frees what it has collected
     for job in cluster.jobs.values():
         _restore_allocation(cluster, job)
         _expect_nodes(cluster, job)
@@ -47,6 +59,17 @@ def begin(cluster: Cluster) -> None:
         if not (job.state.has_ended and job.run_files.is_folder_deleted):
             job.run_files.write_verdict()
     cluster.emit(None, CoordinatorStarted(RELEASE))
+
+
+def _restore_facts(cluster: Cluster) -> None:
+    """Correct the jobs whose replay disagrees with their stored facts, before their verdicts are rewritten."""
+    for job in cluster.jobs.values():
+        correction = cluster.pipeline.replay_check.find_correction(job.state, job.run_files.read_verdict())
+        if correction is not None:
+            job.log.info("stored facts restored", state=correction.state, why="the replay has deviated from them")
+            cluster.emit(job.id, correction)
+    _sort_jobs(cluster)
+    _rebuild_orders(cluster)  # no agent may get an order that only the replay has given
 
 
 def _restore_allocation(cluster: Cluster, job: JobRecord) -> None:

@@ -44,14 +44,19 @@ from zrun.decisions.actions import (
     StrikeNode,
     UpdateIncident,
 )
-from zrun.decisions.events import Command, RankEnded, Submitted
+from zrun.decisions.events import Command, FactsRestored, RankEnded, Submitted
 from zrun.decisions.job.state import Incident
 from zrun.decisions.views.schema import IncidentDetail, JobVerdict
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import JobOrder
 
-_BULKY: Final = {Submitted: ("spec",), RankEnded: ("failures",), Command: ("options",)}
-"""Fields omitted because spec.json or the incident files have them. Options are listed by name only."""
+_BULKY: Final = {
+    Submitted: ("spec",),
+    RankEnded: ("failures",),
+    Command: ("options",),
+    FactsRestored: ("attempts", "incidents", "checkpoints"),
+}
+"""Fields omitted because spec.json, verdict.json or the incident files have them. Options are listed by name only."""
 
 
 class RunFiles:
@@ -109,6 +114,10 @@ class RunFiles:
         for action in actions:
             if isinstance(action, OpenIncident | UpdateIncident | CloseIncident):
                 self._write_incident(incidents[action.number])
+
+    def has_event(self, number: int) -> bool:
+        """Return whether an earlier coordinator has written that event to events.jsonl."""
+        return number <= self._last_stored_event
 
     def append_remark(self, because: int, what: str, **fields: Any) -> None:
         """Append an unjournaled note from the coordinator to events.jsonl, such as a full disk."""

@@ -59,6 +59,7 @@ from zrun.decisions.events import (
     CoordinatorStarted,
     DurationOver,
     Event,
+    FactsRestored,
     FindingReported,
     JoinAllowed,
     LeasesExtended,
@@ -100,6 +101,7 @@ from zrun.decisions.job.recovery.script_saves import handle_script_save
 from zrun.decisions.job.relaunch import await_missing_nodes, give_up_missing_nodes, handle_survivor
 from zrun.decisions.job.state import Job
 from zrun.decisions.job.stop import restart_gracefully
+from zrun.decisions.job.stored_facts import restore_facts
 from zrun.decisions.job.termination_notice import handle_termination_notice
 from zrun.decisions.transitions import LEAVING, TRAINING, Stage
 from zrun.spec.job import spec_from_dict
@@ -231,8 +233,10 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case DurationOver():
             stop.handle_time_limit(context)
         case CoordinatorStarted():
-            silence.handle_coordinator_started(context, event)
+            silence.await_reports(context)
             await_missing_nodes(context)
+        case FactsRestored():
+            restore_facts(context, event)
 
         # The check before a job's start belongs to no incident.
         case NodesChecked(incident=0):

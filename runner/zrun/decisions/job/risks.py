@@ -25,7 +25,7 @@ from zrun.decisions.events import ProtectionReported, RiskReported
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.running import AT_UNKNOWN_STEP
-from zrun.decisions.job.state import AttemptRecord
+from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.job.stop import abort
 from zrun.decisions.transitions import ACTIVE_STAGES
 from zrun.wire.risks import ResumeRisk, should_add
@@ -82,17 +82,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     if attempt is None or attempt.number != event.attempt:
         return  # a late report of an earlier attempt must not end the current one
 
-    if event.risk.code == NOT_RESUMED:
-        attempt.ignored_checkpoint = True
-    if event.risk.code == CHECKPOINT_DESTROYED and job.script_save and job.script_save.attempt < attempt.number:
-        job.script_save = None
-    if event.risk.code == OUTSIDE_RANKS:
-        attempt.has_outside_ranks = True
-    if event.risk.code == LOOP_NOT_CAPTURED:
-        attempt.state_refused = True
-    # Some risks say that a part of the restored state, such as the optimizer, differs from the save.
-    if part := DIFFERING_PART.get(event.risk.code):
-        attempt.resume_checks[part] = False
+    record_consequences(job, attempt, event.risk)
 
     why = _FATAL.get(event.risk.code)
     if context.spec.checkpoint.strict and event.risk.code not in ONLY_REPORTED:
@@ -101,3 +91,18 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
     if why and job.stage in ACTIVE_STAGES and attempt.fatal_risk is None:
         attempt.fatal_risk = event.risk
         abort(context, why)
+
+
+def record_consequences(job: Job, attempt: AttemptRecord, risk: ResumeRisk) -> None:
+    """Record what the risk says about the attempt and the saved work."""
+    if risk.code == NOT_RESUMED:
+        attempt.ignored_checkpoint = True
+    if risk.code == CHECKPOINT_DESTROYED and job.script_save and job.script_save.attempt < attempt.number:
+        job.script_save = None
+    if risk.code == OUTSIDE_RANKS:
+        attempt.has_outside_ranks = True
+    if risk.code == LOOP_NOT_CAPTURED:
+        attempt.state_refused = True
+    # Some risks say that a part of the restored state, such as the optimizer, differs from the save.
+    if part := DIFFERING_PART.get(risk.code):
+        attempt.resume_checks[part] = False

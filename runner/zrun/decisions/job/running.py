@@ -73,10 +73,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     if is_correction and not (brings_first_step or brings_resumed_step):
         return
 
-    # The tier is where the state came from.
-    tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.started_at = context.now
-    _record_start(current, event, tier)
+    record_start(current, event)
     _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
     adopt_checkpoint(context, current)
@@ -84,7 +82,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     for skipped in event.skipped:
         context.record("checkpoint-passed-over", attempt=current.number, **skipped)
 
-    origin, code = _describe_origin(job, current, event, tier)
+    origin, code = _describe_origin(job, current, event)
     if is_correction:
         correct_cost(context, current, origin, code)
     if job.stage not in {Stage.STARTING, Stage.SETUP}:
@@ -93,7 +91,7 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
     context.transition(Stage.RUNNING, f"attempt {current.number} {origin}", code)
 
 
-def _record_start(current: AttemptRecord, event: AttemptStarted, tier: str) -> None:
+def record_start(current: AttemptRecord, event: AttemptStarted) -> None:
     """Copy what the ranks have reported of their start to the attempt's record."""
     current.first_step = event.first_step
     current.last_step = max(current.last_step or 0, event.first_step)
@@ -101,7 +99,8 @@ def _record_start(current: AttemptRecord, event: AttemptStarted, tier: str) -> N
     current.resumed_from = event.resumed_from
     current.restore_s = event.restore_s
     current.first_step_s = event.first_step_s
-    # An attempt that starts from the beginning has no tier.
+    # The tier is where the state came from. An attempt that starts from the beginning has none.
+    tier = event.resumed_tier if event.resumed_tier in _IN_MEMORY else "disk"
     current.resumed_tier = tier if tier in _IN_MEMORY or event.resumed_step else None
     current.skipped = list(event.skipped)  # the checkpoints that could not be resumed from
 
@@ -111,9 +110,7 @@ def _record_start(current: AttemptRecord, event: AttemptStarted, tier: str) -> N
     current.resume_checks = weights | dict.fromkeys(event.agreed, True) | current.resume_checks
 
 
-def _describe_origin(
-    job: Job, current: AttemptRecord, event: AttemptStarted, tier: str
-) -> tuple[str, ReasonCode | None]:
+def _describe_origin(job: Job, current: AttemptRecord, event: AttemptStarted) -> tuple[str, ReasonCode | None]:
     """Say where the attempt has started, in words that follow "attempt 2", such as "resumed at step 100"."""
     if event.resumed_step:
         previous = job.attempts[-2] if len(job.attempts) > 1 else current
@@ -123,7 +120,7 @@ def _describe_origin(
             and previous.highest_completed_step == event.resumed_step
         )
         checks = describe_checks(current.resume_checks, after_clean_stop=follows_clean_stop)
-        return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(tier, '')}{checks}", None
+        return f"resumed at step {event.resumed_step}{_IN_MEMORY.get(event.resumed_tier, '')}{checks}", None
     if not event.first_step and current.delegated:  # a rank has left its work to other processes
         return "is running; its steps are not watched", None
     if event.first_step and has_resumed_at_unknown_step(current):

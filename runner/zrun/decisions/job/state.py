@@ -325,6 +325,9 @@ class AttemptRecord(_AssignmentCache):
     cleanup_cut: str = ""
     """The warning of the first node that has ended it."""
 
+    stored_view: dict[str, Any] = field(default_factory=dict)
+    """Its entry in a stored verdict, which is shown instead of what the fields imply; see stored_facts.py."""
+
     @property
     def blocks(self) -> BlockStatus:
         return self.block_tally.combined(len(self.assignments))
@@ -434,9 +437,25 @@ class Incident:
     """Seconds from the opening until a later attempt was running."""
     steps_lost: int | None = None
 
+    stored_view: dict[str, Any] = field(default_factory=dict)
+    """Its entry in a stored verdict, which is shown instead of what the fields imply; see stored_facts.py."""
+
     @property
     def open(self) -> bool:
         return self.closed_at is None
+
+    @property
+    def was_healthy_pause(self) -> bool:
+        """Whether the suspect was working and then continued, as in a long save on rank 0. A status leaves it out.
+
+        A suspicion of slowness is none, nor is one whose report has no timeout.
+        """
+        if self.stored_view:
+            return False
+        suspected = self.suspected
+        if suspected is None:
+            return self.suspicion  # only its number is known, from a gap in a stored verdict
+        return suspected.cleared and suspected.busy and suspected.kind != "slow" and suspected.timeout_s > 0
 
     def set_headline(self, headline: str, *, awaits_cause: bool = False, lasted_s: float | None = None) -> None:
         self.headline = headline

@@ -11,7 +11,7 @@ from zrun.decisions.job.recovery.saved_work import has_lost_work
 from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
-from zrun.decisions.views.incidents import WallClock, incident_summary
+from zrun.decisions.views.incidents import WallClock, incident_summary, with_stored_values
 from zrun.decisions.views.rank_exits import rank_exits_view
 from zrun.decisions.views.schema import AttemptStatus, AttemptSummary, IncidentSummary, ResumedFrom, SkippedCheckpoint
 
@@ -28,7 +28,7 @@ class ViewCache:
         self._incidents: dict[int, IncidentSummary] = {}
 
     def incidents(self, job: Job, wall_clock: WallClock, pauses: Pauses = NO_PAUSES) -> list[IncidentSummary]:
-        listed = [incident for incident in job.incidents if not _was_healthy_pause(incident)]
+        listed = [incident for incident in job.incidents if not incident.was_healthy_pause]
         return [
             self._incidents.get(incident.number) or self._incident(job, incident, wall_clock, pauses)
             for incident in listed
@@ -59,27 +59,11 @@ class ViewCache:
     ) -> AttemptStatus:
         view: AttemptStatus = {
             **attempt_summary(job, attempt, now, wall_clock),
-            "ends": rank_exits_view(attempt, ending_incidents.get(attempt.number)),
+            "ends": attempt.stored_view.get("ends") or rank_exits_view(attempt, ending_incidents.get(attempt.number)),
         }
         if _is_final(job, attempt.number):
             self._attempts[attempt.number] = view
         return view
-
-
-def _was_healthy_pause(incident: Incident) -> bool:
-    """Return whether the suspect was working and then continued, so that the incident is not worth listing.
-
-    An example is a long save on rank 0. Two kinds stay listed all the same: a suspicion of slowness, and one from zrun
-    0.1.0, whose events carry no timeout.
-    """
-    suspected = incident.suspected
-    return (
-        suspected is not None
-        and suspected.cleared
-        and suspected.busy
-        and suspected.kind != "slow"
-        and suspected.timeout_s > 0
-    )
 
 
 def _is_final(job: Job, attempt: int) -> bool:
@@ -94,7 +78,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
     # In a refusal, zrun has ended the attempt on purpose, so that the next one resumes in another way.
     is_refused = attempt.incident is not None and job.incidents[attempt.incident - 1].fault is FaultClass.REFUSAL
 
-    return {
+    view: AttemptSummary = {
         "attempt": attempt.number,
         "outcome": "refused" if is_refused else attempt.outcome,
         "first_step": attempt.first_step,
@@ -121,6 +105,7 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
         "at": wall_clock(attempt.ordered_at),
         "quarantined": list(attempt.quarantined),
     }
+    return with_stored_values(view, attempt.stored_view)
 
 
 def _resumed(attempt: AttemptRecord) -> ResumedFrom | None:

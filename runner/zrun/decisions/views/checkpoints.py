@@ -9,7 +9,7 @@ from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import CheckpointRecord, Job
 from zrun.decisions.views.schema import CheckpointStatus, SavedStatus
 
-_MAX_CHECKPOINTS: Final = 20
+MAX_CHECKPOINTS: Final = 20
 
 
 def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list[CheckpointStatus]:
@@ -18,7 +18,7 @@ def checkpoints_view(job: Job, copies: Sequence[tuple[int, int] | None]) -> list
     `copies` holds (step, bytes) of each node's latest snapshot, or None. A snapshot is listed only while the job runs
     and every node has its part. Each node keeps its last two, so the lowest of the latest steps exists on all.
     """
-    view = [_on_disk(record) for record in job.checkpoints[-_MAX_CHECKPOINTS:]]
+    view = [_on_disk(record) for record in job.checkpoints[-MAX_CHECKPOINTS:]]
 
     node_snapshots = [copy for copy in copies if copy is not None]
     if not job.has_ended and node_snapshots and len(node_snapshots) == len(copies):

@@ -8,9 +8,9 @@ The views draw on these parts of an incident. Most fields prefer the verdict to 
     incident.suspicion         a flag: the hang is only suspected, and has not ended the attempt
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from msgspec import structs
 
@@ -38,6 +38,7 @@ _TAIL: Final = 1000
 """How many of those characters are taken from the end of an overlong string."""
 _LAST_LINES: Final = 10
 _T = TypeVar("_T")
+_View = TypeVar("_View", bound=Mapping[str, Any])
 
 
 def no_wall_clock(_at: float) -> str | None:
@@ -146,7 +147,12 @@ def incident_summary(
             "last_lines": failure.last_lines[-_LAST_LINES:] if failure else [],
         }
     )
-    return view
+    return with_stored_values(view, incident.stored_view)
+
+
+def with_stored_values(view: _View, stored: Mapping[str, Any]) -> _View:
+    """Return the view with the value of each key that the stored one has too."""
+    return cast("_View", {key: stored.get(key, value) for key, value in view.items()}) if stored else view
 
 
 def _hang_in_question(incident: Incident) -> Suspected | None:

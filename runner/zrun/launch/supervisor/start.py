@@ -45,9 +45,10 @@ def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
     """Write a resume request for the coordinator, and reset verdict.json to PENDING."""
     verdict = read_json(folder.verdict_file)
     if verdict:
-        atomic_files.write_json(
-            folder.verdict_file, {**verdict, "state": "PENDING", "reason": "about to be resumed", "exit_code": None}
-        )
+        pending = {"state": "PENDING", "reason": "about to be resumed", "reason_code": None, "exit_code": None}
+        # After an upgrade, the coordinator compares its replay with these (migrations/replay.py).
+        before_resume = {key: verdict[key] for key in pending if key in verdict}
+        atomic_files.write_json(folder.verdict_file, {"before_resume": before_resume, **verdict, **pending})
     atomic_files.write_json(folder.resume_request, options)
 
 

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final
 
-from zrun.decisions.events import CoordinatorStarted, NodeGone, NodeSilent
+from zrun.decisions.events import NodeGone, NodeSilent
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.membership import nodes
 from zrun.decisions.job.state import Member
@@ -128,8 +128,8 @@ def _await_reconnects(context: EventContext) -> None:
     context.set_timer(RECONNECT, RECONNECT_S + context.spec.restart.lease_s)
 
 
-def handle_coordinator_started(context: EventContext, _event: CoordinatorStarted) -> None:
-    """Mark all reports stale. Silence counts again after the reconnect grace period plus one lease."""
+def await_reports(context: EventContext) -> None:
+    """Mark all reports stale, as a coordinator starts. Silence counts again after the time to reconnect and a lease."""
     for node in context.job.nodes.values():
         node.fresh = node.silent = node.excused = False
         context.cancel_timers(LEASE + node.name)
