@@ -6,6 +6,7 @@ import textwrap
 import pytest
 
 from zrun.core.errors import SpecError
+from zrun.migrations.spec import upgrade_spec
 from zrun.spec.job import keep_seeding, spec_from_dict, spec_to_dict
 from zrun.spec.load import load_job
 
@@ -59,6 +60,7 @@ def test_a_seed_is_explicit_if_written_or_stored_by_the_first_release(tmp_path):
     stored = spec_to_dict(load(tmp_path, "t.py"))
     assert not spec_from_dict(stored).seed_explicit
     assert not keep_seeding(load(tmp_path, "t.py"), stored).seed_explicit
-    del stored["seed_explicit"]
+    del stored["seed_explicit"], stored["release"]
+    stored = upgrade_spec(stored)
     assert keep_seeding(load(tmp_path, "t.py"), stored).seed_explicit
     assert spec_from_dict(stored).seed_explicit

@@ -315,7 +315,7 @@ def test_a_rule_for_bad_losses_that_says_nothing_is_refused(tmp_path: Path, line
 def test_a_limit_that_is_set_to_its_default_stays_set_and_no_other_becomes_so(tmp_path, name, default):
     file = tmp_path / "job.yaml"
     file.write_text(GOOD)
-    assert "explicit_defaults" not in spec_to_dict(load_job(file))["watchdog"]
+    assert load_job(file).watchdog.explicit_defaults == []
     spec = load_job(file, overrides=[f"watchdog.{name}={default}"])
     file.write_text(to_yaml(spec))
     for loaded in (spec, spec_from_dict(spec_to_dict(spec)), load_job(file)):

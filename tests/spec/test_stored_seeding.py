@@ -2,13 +2,14 @@
 
 import pytest
 
+from zrun.migrations.spec import upgrade_spec
 from zrun.spec.effects import limited_entries
 from zrun.spec.job import JobSpec, Torchrun, keep_seeding, spec_from_dict, spec_to_dict
 
 
 @pytest.mark.parametrize(("stored", "chosen"), [("derived", None), ("stream", "stream")])
 def test_the_default_that_earlier_releases_stored_is_no_choice(stored, chosen):
-    assert spec_from_dict({"name": "old", "run": ["train.py"], "rng": stored}).chosen_rng == chosen
+    assert spec_from_dict(upgrade_spec({"name": "old", "run": ["train.py"], "rng": stored})).chosen_rng == chosen
 
 
 @pytest.mark.parametrize("rng", ["derived", "stream"])
@@ -16,13 +17,7 @@ def test_a_choice_survives_storing(rng):
     spec = JobSpec("new", ["train.py"], rng=rng, rng_explicit=True)
     assert spec_from_dict(spec_to_dict(spec)) == spec
     assert spec.chosen_rng == rng
-    assert limited_entries(spec) == (["rng"] if rng == "stream" else [])
-
-
-def test_other_jobs_are_stored_as_before():
-    stored = spec_to_dict(JobSpec("new", ["train.py"], rng="stream", rng_explicit=True, torchrun=Torchrun()))
-    assert "rng_explicit" not in stored
-    assert "is_shell_line" not in stored["torchrun"]
+    assert limited_entries(spec) == ["rng"]
 
 
 @pytest.mark.parametrize("was_shell_line", [False, True])

@@ -13,9 +13,10 @@ from zrun.core import env
 from zrun.core.strings.redact import looks_secret
 from zrun.core.strings.scrubber import find_secrets
 from zrun.launch.job_file_record import JobFileRecord
+from zrun.migrations.job_yaml import read_job_text
 from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec
-from zrun.spec.load import load_job, read_source
+from zrun.spec.load import load_job
 from zrun.spec.syntax.env_file import read_env_files
 
 
@@ -47,7 +48,7 @@ class JobInput:
     @classmethod
     def read(cls, file: Path, env_files: Sequence[Path], text: str | None = None, **options: Any) -> "JobInput":
         from_files = read_env_files(env_files, env.snapshot())
-        return cls(file, read_source(file).text if text is None else text, env_files, from_files, **options)
+        return cls(file, read_job_text(file) if text is None else text, env_files, from_files, **options)
 
     def load(self, **options: Any) -> JobSpec:
         """Return the job, with all changes applied. Further `options` go to `load_job`."""
@@ -94,7 +95,7 @@ class JobInput:
 def load_with_env_files(file: Path, env_files: Sequence[Path], **options: Any) -> JobSpec:
     """Like `load_job`, followed by `export_secrets`."""
     from_files = read_env_files(env_files, env.snapshot())
-    spec = load_job(file, env_file=from_files, **options)
+    spec = load_job(file, text=read_job_text(file), env_file=from_files, **options)
     export_secrets(spec, from_files)
     return spec
 

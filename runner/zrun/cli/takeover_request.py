@@ -102,8 +102,8 @@ def _inherit(spec: JobSpec, context: CommandContext, launch: Launch) -> JobSpec:
     merged = spec_to_dict(spec)
     for name, value in context.fields.items():
         if isinstance(value, dict):  # a section, such as `checkpoint`, is merged field by field
-            merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name].get(key)}
-        elif value != defaults.get(name):
+            merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name][key]}
+        elif value != defaults[name]:
             merged[name] = value
 
     # The spec's `torchrun` section records how the job was launched.

@@ -19,6 +19,7 @@ from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import decode
+from zrun.migrations.spec import upgrade_spec
 
 _STOP: Final = "slurm-stop"
 _END: Final = "slurm-end.json"
@@ -84,6 +85,9 @@ def locate(folder: RunFolder) -> Path:
 def read(folder: RunFolder | None) -> SlurmRecord | None:
     # `decode` gives each missing field an empty value, so without a file the record has no job.
     record = decode(SlurmRecord, read_json(locate(folder)) if folder else {})
+    if submission := record["submission"]:
+        submission["spec"] = upgrade_spec(submission["spec"])
+        submission["resumed_spec"] = upgrade_spec(submission["resumed_spec"])
     return record if record["job"] else None
 
 

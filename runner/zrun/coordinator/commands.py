@@ -21,6 +21,7 @@ from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.secret_references import hide_variables
 from zrun.decisions.events import Command, Submitted
+from zrun.migrations.spec import upgrade_posted_spec
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.secret_values import hide_secrets, select_secrets
 
@@ -74,8 +75,8 @@ class Commands:
             new_secrets = _validate_secrets(secrets or {}, spec)
             _require_secrets(spec, {**job.environment.secrets, **new_secrets})
             job.take_secrets(new_secrets)
-        if options and "spec" in options and spec.secrets:
-            # The options are journaled, so the secrets' values in them are replaced by references.
+        if options and "spec" in options:
+            # The options are journaled, so the spec gets all its fields, and references in place of its secrets.
             options = options | {"spec": spec_to_dict(hide_secrets(spec, job.environment.secrets))}
 
         event_number = send_command(self.cluster, job, Command(what, who, within_s, options or {}))
@@ -156,7 +157,7 @@ def _check_encodable(value: Any) -> None:
 
 def _parse_spec(value: Any) -> JobSpec:
     try:
-        return spec_from_dict(value)
+        return spec_from_dict(upgrade_posted_spec(msgspec.convert(value, dict)))
     except (msgspec.ValidationError, TypeError, ValueError) as error:
         raise UsageError(f"invalid job spec: {error}", "submit it with `zrun launch FILE`") from error
 

@@ -33,7 +33,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
 from zrun.decisions.events import Command, Submitted
 from zrun.decisions.job.state import Job
-from zrun.spec.job import JobSpec, spec_from_dict
+from zrun.migrations.spec import upgrade_spec
+from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.order import Leave
 
 
@@ -81,7 +82,10 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
     move = options.pop("moved", None)
     if job.state.run_dir != str(folder.root):
         options["moved"] = _find_move(job.state, folder, move)
-    changed = "spec" in options and read_spec(folder, options["spec"])[0] != job.spec
+    changed = False
+    if "spec" in options:
+        spec, options["spec"] = read_spec(folder, options["spec"])
+        changed = spec != job.spec
     for command in launch_commands(job.state, options, changed=changed, just_finished=just_finished):
         event_number = cluster.emit(job.id, command)
     return event_number
@@ -134,10 +138,11 @@ async def forget_resume(cluster: Cluster, folder: RunFolder) -> None:
 
 
 def read_spec(folder: RunFolder, override: Any = None) -> tuple[JobSpec, dict[str, Any]]:
-    """Parse spec.json, or `override` if given. Raises UsageError."""
+    """Parse spec.json, or `override` if given, and also return its fields in today's form. Raises UsageError."""
     try:
         value = json.loads(folder.spec_json.read_text("utf-8")) if override is None else override
-        return spec_from_dict(value), value
+        spec = spec_from_dict(upgrade_spec(msgspec.convert(value, dict)))
+        return spec, spec_to_dict(spec)
     except OSError as error:
         raise UsageError(
             f"{folder.spec_json} cannot be read: {error.strerror}", "`zrun launch FILE` writes it"

@@ -18,6 +18,7 @@ from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.index import DataFacts
+from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, spec_from_dict
 
 
@@ -31,7 +32,7 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
     except ValueError as error:
         raise UsageError(str(error)) from error
 
-    spec = spec_from_dict(read_json(run.spec_json))
+    spec = spec_from_dict(read_stored_spec(run))
     left_out = sorted({*facts.skip, *skip})
     # For a stream, `ended` has the length of each finished epoch.
     request = {"batch": batch, "ended": facts.ended, "debug": debug, "seed": read_json(run.seed_file).get("seed", 0)}

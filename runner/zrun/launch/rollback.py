@@ -4,13 +4,14 @@ import re
 from itertools import count, islice
 from typing import Any, Final
 
-from zrun.client.lookup import Target, read_json
+from zrun.client.lookup import Target
 from zrun.core.batches.bad_samples import batches_among
 from zrun.core.batches.batch_id import ordinal_of
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.manifest import Manifest
+from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import spec_from_dict
 
 MAX_SKIPPED: Final = 5000
@@ -48,7 +49,7 @@ def _parse_range(text: str, step: int) -> range:
 
 def _find_checkpoint(target: Target, step: int) -> Manifest:
     """Return the manifest of the job's complete checkpoint of this step. Raises ZrunError if there is none."""
-    spec = read_json(target.folder.spec_json) if target.folder else {}
+    spec = read_stored_spec(target.folder)
     if target.folder is None or not spec:
         raise NotFoundError(f"the run directory of {target.job} was deleted or is not on this machine")
 

@@ -8,4 +8,7 @@ its files. The decisions do not import this package. A rank's saved state is con
     restoration.py    builds the correcting event from those two
     events.py         journaled events, with failures.py
     wording.py        facts that were stored only as the wording of a message
+    spec.py             a stored job, in spec.json, resume.json, slurm.json and the journal
+    job_yaml.py         a run's own job.yaml
+    timings.py          learned.json
 """

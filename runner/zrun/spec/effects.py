@@ -27,11 +27,9 @@ def limited_entries(spec: JobSpec) -> list[str]:
     # Turning snapshots off needs no warning, even for a script that could not have any.
     if spec.checkpoint.memory_every == "off":
         fields.remove("checkpoint.memory_every")
-    # Earlier releases wrote this value into the job.yaml of every run.
-    if spec.chosen_rng == "derived":
-        fields.remove("rng")
+    # A resumed run keeps its milestones even if its job file does not ask for them (`keep_milestones`).
     keep = spec.checkpoint.keep
-    if keep.every_explicit and keep.every_steps == Keep().every_steps:  # and this one too
+    if keep.every_explicit and keep.every_steps == Keep().every_steps:
         fields.remove("checkpoint.keep.every")
     entries = [_entry_for(path, spec) for path in fields]
     return [entry for entry in entries if EFFECTS.get(entry, ALWAYS) is not ALWAYS]

@@ -11,6 +11,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from zrun.core.release import stamp, without_stamp
+
 Launcher = Literal["auto", "warm", "torchrun", "exec"]
 NODE_CHECK_S: Final = 60.0
 GATHER_S: Final = 5.0
@@ -137,7 +139,7 @@ class Restart(_Data, frozen=True):
     request_explicit: bool = False
     """The job asks for restarts, although its values are those that its `rules` or `args` alone would give."""
     requesting_budgets: list[str] | None = None
-    """The budgets that the job sets, if it sets neither `policy` nor `max_restarts`. None up to 0.9.0."""
+    """The budgets that the job sets, if it sets neither `policy` nor `max_restarts`."""
 
     @property
     def is_requested(self) -> bool:
@@ -173,7 +175,6 @@ class Keep(_Data, frozen=True):
     every_steps: int | None = 1000
     last_explicit: bool = False
     every_explicit: bool = False
-    """Also True for a run of 0.8.0 or earlier, which cannot tell. So only False is stored."""
 
     @property
     def has_default_every(self) -> bool:
@@ -309,7 +310,7 @@ class Torchrun(_Data, frozen=True):
     is_task: bool = False
     """Without zrun, srun would have started the script itself."""
     is_shell_line: bool = False
-    """The job is one line of a shell script, and so gets a seed of its own. Runs from up to 0.8.0 lack this."""
+    """The job is one line of a shell script, and so gets a seed of its own."""
 
 
 class JobSpec(_Data, frozen=True):
@@ -437,19 +438,21 @@ def apply_observe(spec: JobSpec) -> JobSpec:
 
 
 def spec_from_dict(value: dict[str, Any]) -> JobSpec:
-    """Load a serialized spec. Raises msgspec.ValidationError if it does not match this version's schema."""
-    spec = keep_milestones(apply_observe(msgspec.convert(value, JobSpec)), value)
-    if spec.rng == "stream":
-        spec = msgspec.structs.replace(spec, rng_explicit=True)
-    if "seed" in value and "seed_explicit" not in value:  # stored by 0.1.0, which seeded every job
-        return msgspec.structs.replace(spec, seed_explicit=True)
-    return spec
+    """Load a serialized spec. Raises msgspec.ValidationError if it does not match this version's schema.
+
+    A spec that an earlier release may have stored must pass through zrun.migrations first.
+    """
+    return apply_observe(msgspec.convert(without_stamp(value), JobSpec))
+
+
+def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
+    """Serialize a spec, with every field and with the stamp of this release."""
+    return stamp(msgspec.to_builtins(spec))
 
 
 def keep_milestones(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
-    """Return `spec` for the run `stored`. If that run may have asked for its milestones, they stay for good."""
-    stored_keep = stored.get("checkpoint", {}).get("keep", {})
-    if not stored_keep.get("every_explicit", "every_steps" in stored_keep):
+    """Return `spec` for the run `stored`, which may be {}. If that has asked for its milestones, they stay for good."""
+    if not stored.get("checkpoint", {}).get("keep", {}).get("every_explicit"):
         return spec
     replace = msgspec.structs.replace
     return replace(spec, checkpoint=replace(spec.checkpoint, keep=replace(spec.checkpoint.keep, every_explicit=True)))
@@ -458,35 +461,6 @@ def keep_milestones(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
 def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
     """Return `spec` for resuming the run `stored`. A run keeps its seed, or its random splits would change."""
     if spec.torchrun is not None and (stored_launch := stored.get("torchrun")):
-        torchrun = msgspec.structs.replace(spec.torchrun, is_shell_line=stored_launch.get("is_shell_line", False))
+        torchrun = msgspec.structs.replace(spec.torchrun, is_shell_line=stored_launch["is_shell_line"])
         spec = msgspec.structs.replace(spec, torchrun=torchrun)
-    # 0.1.0 stored no `seed_explicit`, and seeded every job.
-    return msgspec.structs.replace(spec, seed_explicit=True) if stored.get("seed_explicit", "seed" in stored) else spec
-
-
-def spec_to_dict(spec: JobSpec) -> dict[str, Any]:
-    """Serialize a spec. Some fields are left out at their defaults, so that older releases can read it."""
-    fields: dict[str, Any] = msgspec.to_builtins(spec)
-    if spec.active_python is None:
-        del fields["active_python"]  # older releases refuse a field that they do not know
-    if spec.restart.outage_wait_s == OUTAGE_WAIT_S:
-        del fields["restart"]["outage_wait_s"]
-    if not spec.restart.request_explicit:
-        del fields["restart"]["request_explicit"]
-    if spec.restart.requesting_budgets is None:
-        del fields["restart"]["requesting_budgets"]
-    if not spec.watchdog.explicit_defaults:
-        del fields["watchdog"]["explicit_defaults"]
-    if spec.torchrun is not None and not spec.is_task:
-        del fields["torchrun"]["is_task"]
-    if spec.torchrun is not None and not spec.is_shell_line:
-        del fields["torchrun"]["is_shell_line"]
-    if spec.chosen_rng != "derived":  # `stream` is never a default, so it needs no flag
-        del fields["rng_explicit"]
-    if spec.checkpoint.keep.every_explicit:
-        del fields["checkpoint"]["keep"]["every_explicit"]
-    if spec.slurm.time_s is None:
-        del fields["slurm"]["time_s"]
-    if not spec.slurm.options:
-        del fields["slurm"]["options"]
-    return fields
+    return msgspec.structs.replace(spec, seed_explicit=True) if stored.get("seed_explicit") else spec

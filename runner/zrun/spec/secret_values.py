@@ -44,7 +44,7 @@ def describe_exposed(spec: JobSpec, variables: Mapping[str, str]) -> Iterator[st
     """Yield a warning for each secret that `hide_secrets` has had to leave, as in a path or in another encoding."""
     # Only fields that the user has set can expose a secret. A default could match a short one by chance.
     defaults = spec_to_dict(JobSpec("", []))
-    fields = {field: value for field, value in spec_to_dict(spec).items() if value != defaults.get(field)}
+    fields = {field: value for field, value in spec_to_dict(spec).items() if value != defaults[field]}
     for name in spec.secret_names:
         redactor = Redactor([variables.get(name, "")])
         if exposed_fields := [field for field, value in fields.items() if redactor.finds_secret_in(json.dumps(value))]:

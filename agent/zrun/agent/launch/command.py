@@ -67,7 +67,7 @@ def command_context(spec: JobSpec, runs: Path, typed_env: Mapping[str, str]) -> 
         python=sys.executable,
         own_variables=own_variables,
         typed_variables=env.fingerprints(typed_env),
-        fields={name: fields[name] for name in INHERITED_FIELDS if name in fields},
+        fields={name: fields[name] for name in INHERITED_FIELDS},
         options=dict(spec.torchrun.options) if spec.torchrun else {},
         is_stage=spec.is_stage,
     )

@@ -22,7 +22,7 @@ from zrun.cli.launcher.follow import Viewer
 from zrun.cli.output import console
 from zrun.client import registry
 from zrun.client.http import Client
-from zrun.client.lookup import Target, read_json, token_from_env
+from zrun.client.lookup import Target, token_from_env
 from zrun.client.stored import read_spec, read_state
 from zrun.core import env
 from zrun.core.auth.workload import Workload
@@ -40,6 +40,7 @@ from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor.main import zrun
+from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, keep_milestones, spec_to_dict
 from zrun.spec.write import to_yaml
 
@@ -242,7 +243,7 @@ class Submitter:
 
     def _resume(self, run: RunFolder) -> None:
         check_checkpoints(self.spec.checkpoint, self.spec.name, run.job, fresh=self.fresh)
-        resumed = keep_milestones(self.spec, read_json(run.spec_json))
+        resumed = keep_milestones(self.spec, read_stored_spec(run))
         spec = spec_to_dict(resumed)
         self.client.send_command(run.job, "resume", {"options": {"spec": spec}, "secrets": self._secrets()})
         runs.write_job(run, spec, to_yaml(resumed))

@@ -17,12 +17,14 @@ from typing import Any, Final
 
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.time_account import Account
+from zrun.core.release import stamp, without_stamp
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.hang.collective_timeout import collective_limit
 from zrun.decisions.hang.detector import HangDetector
 from zrun.decisions.hang.stragglers import StragglerDetector
 from zrun.decisions.hang.timeouts import LearnedTimings, Limit, Limits
 from zrun.decisions.slowness.watch import SlownessWatch
+from zrun.migrations.timings import fields_as_hashed
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 FILE: Final = "learned.json"
@@ -51,7 +53,7 @@ class TimingStore:
     def __init__(self, folder: RunFolder, file_writer: FileWriter, spec: JobSpec) -> None:
         self._folder = folder
         self._file_writer = file_writer
-        self.learned_timings = _read(folder.root / FILE, _hash_spec(spec))
+        self.learned_timings = _read(folder.root / FILE, spec)
         self._save_called_at = -math.inf
 
     def due(self, now: float) -> bool:
@@ -63,21 +65,21 @@ class TimingStore:
         if learned == self.learned_timings:
             return
         self.learned_timings = learned
-        value = {"of": _hash_spec(spec), **asdict(learned)}
+        value = stamp({"of": _hash_fields(spec_to_dict(spec)), **asdict(learned)})
         self._file_writer.put(self._folder.root, self._folder.root / FILE, value)
 
 
-def _hash_spec(spec: JobSpec) -> str:
+def _hash_fields(spec: dict[str, Any]) -> str:
     """Hash the spec fields that can affect step time."""
-    fields = {key: value for key, value in spec_to_dict(spec).items() if key not in _IGNORED_FIELDS}
+    fields = {key: value for key, value in without_stamp(spec).items() if key not in _IGNORED_FIELDS}
     return hashlib.sha256(json.dumps(fields, sort_keys=True, default=str).encode()).hexdigest()[:16]
 
 
-def _read(path: Path, spec_hash: str) -> LearnedTimings | None:
+def _read(path: Path, spec: JobSpec) -> LearnedTimings | None:
     """Return the stored timings, unless they are invalid or were learned with other settings."""
     try:
         value = json.loads(path.read_text())
-        if value.get("of") != spec_hash:
+        if value.get("of") != _hash_fields(fields_as_hashed(spec_to_dict(spec), value)):
             return None
         return LearnedTimings(
             step_s=_seconds(value["step_s"]),

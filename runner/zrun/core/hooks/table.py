@@ -1543,14 +1543,6 @@ _ON_REQUEST: Final = (
 FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_LAUNCHERS, *_ON_REQUEST)}
 """Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
 
-RETIRED: Final[tuple[str, ...]] = (
-    "fault-copy",
-    "lightning.pytorch.trainer.trainer._SignalConnector._sigterm_notifier_fn",
-    "lightning.pytorch.trainer.trainer.Trainer.__init__",
-    "lightning.pytorch.trainer.trainer.pl.loops.optimization.automatic._AutomaticOptimization._training_step",
-)
-"""Released names of features and hooks that are gone. `disable_hooks` accepts them, and they turn nothing off."""
-
 
 def names() -> list[str]:
     """The current names for `disable_hooks`."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zrun.client import registry
-from zrun.client.lookup import Target, connect, read_json
+from zrun.client.lookup import Target, connect
 from zrun.core import env
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
@@ -22,6 +22,7 @@ from zrun.launch.choice.decision import choose_run
 from zrun.launch.job_file import JobFile, JobFileRun
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
+from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
 
@@ -98,7 +99,7 @@ def _create_run(job_file: JobFile) -> RunFolder:
 def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) -> None:
     """Have the coordinator resume the run with the job file's current settings."""
     # A run that began with a seed stays seeded, or its random splits would change.
-    stored_spec = read_json(folder.spec_json)
+    stored_spec = read_stored_spec(folder)
     spec = keep_milestones(keep_seeding(job_file.spec, stored_spec), stored_spec)
     check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)

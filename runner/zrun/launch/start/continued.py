@@ -19,6 +19,7 @@ from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
 from zrun.launch.start.access_token import secure_token
 from zrun.launch.supervisor.start import request_resume
+from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
 
 
@@ -30,7 +31,7 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     elif choice.is_submitted:  # this is inside a Slurm job, and the options were given when it was submitted
         rollback = _submitted_rollback(folder)
 
-    stored_spec = read_json(folder.spec_json)
+    stored_spec = read_stored_spec(folder)
     spec = keep_milestones(keep_seeding(spec, stored_spec), stored_spec)
     spec = same_command.continue_attempts(spec, folder, choice)
     # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
@@ -72,7 +73,7 @@ def prepare_resume(
     folder.launch_ids_file.unlink(missing_ok=True)
 
     options: dict[str, Any] = {}
-    if spec and spec != read_json(folder.spec_json):
+    if spec and spec != read_stored_spec(folder):
         options["spec"] = spec
     if move is not None:
         options["moved"] = {"old": move.old, "new": move.new}

@@ -147,7 +147,7 @@ def _announce_submitted(job_file: JobFile, choice: RunChoice) -> RunFolder:
     current_spec = spec_to_dict(keep_milestones(job_file.spec, submission["spec"] if submission else {}))
     # The round trip fills in the defaults of any fields that the stored spec lacks.
     submitted_spec = spec_to_dict(spec_from_dict(submission["spec"])) if submission else current_spec
-    if changed := [field for field in current_spec if current_spec[field] != submitted_spec.get(field)]:
+    if changed := [field for field in current_spec if current_spec[field] != submitted_spec[field]]:
         say(
             f"zrun: warning: {folder.job} keeps the {format_list(changed, 5)} of its submission; "
             f"to change it, give `zrun stop {folder.job}`, and launch with --resume={folder.job}"

@@ -310,7 +310,7 @@ BACKOFFS: Final = MapOf(
 
 def _hook_name(text: str) -> str:
     names = table.names()
-    if text in names or text in table.RETIRED:  # a job file may still name a hook of an earlier release
+    if text in names:
         return text
     # A hook's name includes the defining module. So for `torch.save`, look for a name like `torch.serialization.save`.
     first = text.partition(".")[0]

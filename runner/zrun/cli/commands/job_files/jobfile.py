@@ -28,6 +28,7 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
     from zrun.decisions.hang.timeout_conflicts import check_job_timeouts
     from zrun.launch.job_file import JobFile
     from zrun.launch.start.unused_fields import Way, find_unused
+    from zrun.migrations.job_yaml import read_job_text
     from zrun.spec.job import spec_to_dict
     from zrun.spec.load import load_job
     from zrun.spec.syntax.env_file import read_env_files
@@ -35,7 +36,8 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
 
     try:
         from_files = read_env_files(env_files, env.snapshot())
-        spec = load_job(file, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
+        text = read_job_text(file)
+        spec = load_job(file, text=text, overrides=overrides, env_file=from_files, on_this_machine=True, notify=_notify)
 
         # Whether the checkpoint directory may be used depends on the run that a launch would resume. Finding that run
         # takes the `additions`, which are what the options and this shell add to the job file.

@@ -24,6 +24,7 @@ from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import decode_status
 from zrun.launch import local_plan, planning, runs
+from zrun.migrations.job_yaml import read_job_text
 from zrun.plan import benchmarks, table
 from zrun.plan.benchmarks import BENCHMARK_ARGS, Measurement, parse_measurement
 from zrun.plan.model_size import ModelContext, resolve_model_size
@@ -183,7 +184,7 @@ def _load_inputs(options: dict[str, str], file: Path | None, overrides: tuple[st
             )
         return Plan(**values), None
 
-    spec = load_job(file, overrides=overrides)
+    spec = load_job(file, text=read_job_text(file), overrides=overrides)
     block = planning.get_plan_inputs(spec)
     # `params` and `model` are two ways to give the model's size, so --params drops the file's `model`, and vice versa.
     for name, alternative in (("params", "model"), ("model", "params")):

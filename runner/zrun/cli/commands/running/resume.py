@@ -25,7 +25,7 @@ from zrun.cli.launcher.resume_checks import check_not_held, check_resumable
 from zrun.cli.options import allow_changed_option, env_file_option
 from zrun.cli.output import console
 from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
-from zrun.client.lookup import Target, read_json
+from zrun.client.lookup import Target
 from zrun.client.resume_hints import repeat_batch_script
 from zrun.client.stored import StoredSpec, check_own, read_spec, read_state
 from zrun.core import env, split_runs
@@ -50,7 +50,8 @@ from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.run_lease import RunLease
-from zrun.spec.job import JobSpec, spec_from_dict
+from zrun.migrations.spec import read_stored_spec
+from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.syntax.env_file import read_env_files
 
 _MOST_NAMED: Final = 5
@@ -126,13 +127,13 @@ def _ask_coordinator(target: Target, allow_changed: tuple[str, ...], rollback: d
 
 def _secrets_in(target: Target) -> list[str]:
     """Return the secret names from the local run directory. This shell's values replace the coordinator's."""
-    stored_spec = read_json(target.folder.spec_json) if target.folder else {}
+    stored_spec = read_stored_spec(target.folder)
     return spec_from_dict(stored_spec).secret_names if stored_spec else []
 
 
 def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]:
     """Read the stored spec. Keeps its `allow_changed` unless new keys are given."""
-    spec = read_json(target.folder.spec_json) if target.folder else {}
+    spec = read_stored_spec(target.folder)
     record = slurm_record.read(target.folder)
     # `restarts` is None until the submitted Slurm job has begun the run. So far, only the submission has the new spec.
     if record is not None and record["submission"] is not None and record["restarts"] is None:
@@ -230,7 +231,8 @@ def _prepare_here(
         runs.move_to_slurm_job(folder)
         slurm_runs.begin(folder)
         write_backend(folder, backend)
-        atomic_files.write_json(folder.spec_json, spec_json)  # always rewritten: its mtime determines the newest run
+        # It is always rewritten, because its mtime determines the newest run.
+        atomic_files.write_json(folder.spec_json, spec_to_dict(spec))
         registry.register(target.job, target.name, folder.root)
         on_error.pop_all()
     return backend, lease
