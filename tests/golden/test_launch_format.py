@@ -11,8 +11,8 @@ from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
 from zrun.launch import command_record, finished_launches, launch_command, launch_record
 from zrun.launch.command_record import CommandRecord
-from zrun.launch.identity import old_records
 from zrun.launch.launch_record import LaunchRecord
+from zrun.spec.identity import old_records
 from zrun.spec.job import JobSpec
 
 HERE = Path(__file__).parent

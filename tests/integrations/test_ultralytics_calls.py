@@ -4,7 +4,7 @@ import pytest
 
 from zrun.formats.script_saves import ultralytics_calls as calls
 from zrun.integrations.ultralytics.decision import File, Progress, judge
-from zrun.launch.identity.invocation import Caller, Invocation
+from zrun.spec.identity.invocation import Caller, Invocation
 from zrun.spec.job import JobSpec
 
 BEGAN = {"event": calls.BEGAN, "last": "/runs/train/weights/last.pt", "found": None}

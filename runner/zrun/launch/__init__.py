@@ -23,8 +23,8 @@ Choosing the run:
     choice/                 the pure decision
     past_runs.py            looks up the facts about an earlier run
     job_file.py             compares a job file with earlier runs; job_file_record.py stores what that needs
-    same_command.py         the same for a command, with command_record.py
-    identity/               says when two commands are the same
+    same_command.py         the same for a command, with command_record.py and zrun.spec.identity
+    job_changes.py          describes how a job differs from its run's
     repeats/                compares a repeated launch with what its earlier runs have left
 
 The launches below a command, such as the torchrun lines of a shell script:

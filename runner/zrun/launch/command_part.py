@@ -46,7 +46,6 @@ from zrun.launch import (
     slurm_runs,
 )
 from zrun.launch.finished_launches import EarlierLaunch
-from zrun.launch.identity.invocation import Invocation
 from zrun.launch.launch_command import LaunchCommand
 from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
 from zrun.launch.observer import RunObserver, is_needless_stage, is_untrained_stage
@@ -54,6 +53,7 @@ from zrun.launch.repeats.passing_over import SkipRules
 from zrun.launch.repeats.run_search import RunSearch
 from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
+from zrun.spec.identity.invocation import Invocation
 from zrun.spec.job import JobSpec
 
 _FIRST_ATTEMPT_OPTIONS: Final = ("fresh", "step", "skip-batches")

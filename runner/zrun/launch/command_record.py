@@ -1,7 +1,7 @@
 """command.json: the latest command that has launched or resumed a run.
 
-The next command compares itself with this record, by the rule in identity/, to find the run that it continues. A copy
-lies in an external `checkpoint.dir`, so that the run is found even if its own directory is gone.
+The next command compares itself with this record, by the rule in spec/identity/, to find the run that it continues.
+A copy lies in an external `checkpoint.dir`, so that the run is found even if its own directory is gone.
 """
 
 import shutil
@@ -17,8 +17,8 @@ from zrun.core import env, split_runs
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.directory import CONTROL
-from zrun.launch.identity.invocation import Invocation
-from zrun.launch.identity.values import Identity
+from zrun.spec.identity.invocation import Invocation
+from zrun.spec.identity.values import Identity
 from zrun.spec.job import JobSpec
 
 FILE: Final = "command.json"

@@ -28,8 +28,8 @@ from zrun.decisions.views.decoding import last_attempt
 from zrun.formats.script_saves import history
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import launch_record
-from zrun.launch.identity.values import Identity
 from zrun.launch.launch_record import LaunchRecord
+from zrun.spec.identity.values import Identity
 
 _SKIPS_FILE: Final = "passed-over"
 """A file in the run directory, with one line for each time that the launch was passed over."""

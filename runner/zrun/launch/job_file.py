@@ -33,7 +33,7 @@ from zrun.launch import holders, runs, slurm_runs
 from zrun.launch.choice.by_name import last_of_training
 from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, choose_submitted, runs_of_task
 from zrun.launch.choice.records import LaunchRequest, Relation, RunChoice, is_unfinished
-from zrun.launch.identity.job_changes import list_changes
+from zrun.launch.job_changes import list_changes
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.past_runs import StoredRun
 from zrun.launch.repeats.additions import AdditionChanges

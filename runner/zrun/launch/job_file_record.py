@@ -17,9 +17,9 @@ from zrun.core import env
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.secret_references import replace_secrets_with_references
-from zrun.launch.identity.invocation import read_variables
-from zrun.launch.identity.reading import Reader
-from zrun.launch.identity.values import Identity
+from zrun.spec.identity.invocation import read_variables
+from zrun.spec.identity.reading import Reader
+from zrun.spec.identity.values import Identity
 from zrun.spec.job import JobSpec
 from zrun.spec.syntax.variables import REFERENCE
 

@@ -27,11 +27,11 @@ from zrun.core.run_dir import RunFolder
 from zrun.launch import launch_record, runs
 from zrun.launch.choice.records import LaunchRequest, PastRun
 from zrun.launch.command_record import CommandRecord
-from zrun.launch.identity import old_records
-from zrun.launch.identity.invocation import Caller, Invocation, settings_of, which_copy
-from zrun.launch.identity.values import Differences, digest
 from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
 from zrun.launch.same_command import Command
+from zrun.spec.identity import old_records
+from zrun.spec.identity.invocation import Caller, Invocation, settings_of, which_copy
+from zrun.spec.identity.values import Differences, digest
 from zrun.spec.job import JobSpec
 
 _OF_THE_SHELL: Final = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})

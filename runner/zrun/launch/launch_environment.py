@@ -14,9 +14,9 @@ from zrun.core.strings import secret_references
 from zrun.core.strings.redact import looks_secret
 from zrun.core.strings.scrubber import find_secrets
 from zrun.launch import command_record, launch_record
-from zrun.launch.identity.reading import Reader
-from zrun.launch.identity.values import Value
 from zrun.launch.launch_record import FIRST_NODE
+from zrun.spec.identity.reading import Reader
+from zrun.spec.identity.values import Value
 from zrun.spec.job import JobSpec
 
 

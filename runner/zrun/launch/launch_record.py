@@ -19,8 +19,8 @@ import msgspec
 from zrun.core.host import atomic_files
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
-from zrun.launch.identity.old_records import Word
-from zrun.launch.identity.values import Identity
+from zrun.spec.identity.old_records import Word
+from zrun.spec.identity.values import Identity
 
 FIRST_NODE: Final = "first"
 """Stands for NODE in the file names of the first node."""

@@ -38,15 +38,15 @@ from zrun.launch import command_record, holders, lost_runs, runs, runs_on_volume
 from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, runs_of_task
 from zrun.launch.choice.records import MOST_NAMED, LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
-from zrun.launch.identity import old_records
-from zrun.launch.identity.invocation import Invocation, settings_of
-from zrun.launch.identity.job_changes import list_changes
-from zrun.launch.identity.values import Differences, digest
+from zrun.launch.job_changes import list_changes
 from zrun.launch.past_runs import StoredRun
 from zrun.launch.repeats.deleted_outputs import find_deleted_outputs
 from zrun.launch.repeats.liveness import has_processes
 from zrun.launch.start import adoption
 from zrun.launch.supervisor.slurm_job import SlurmJob
+from zrun.spec.identity import old_records
+from zrun.spec.identity.invocation import Invocation, settings_of
+from zrun.spec.identity.values import Differences, digest
 from zrun.spec.job import JobSpec
 
 _POLL_S: Final = 0.25

@@ -14,6 +14,7 @@ with its line. One table of fields then drives the reading, the writing, the JSO
     host_check.py      checks that the script and the interpreter exist on this machine
     secret_values.py   keeps the values of secrets out of the result
     effects.py         finds the fields that act only on some kinds of script
+    identity/          says when two commands are the same
     write.py           writes a job file; from_command.py makes one from a command line
     schema.py          generates the JSON schema, and docs.py the reference page
 """

@@ -9,9 +9,9 @@ from functools import cached_property
 
 from zrun.core.run_dir import RunFolder
 from zrun.launch import job_file_record, runs
-from zrun.launch.identity.values import Identity
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.repeats.used_files import UsedFiles
+from zrun.spec.identity.values import Identity
 from zrun.spec.job import JobSpec
 
 

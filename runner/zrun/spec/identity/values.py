@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from zrun.launch.identity.variables import never_counts
+from zrun.spec.identity.variables import never_counts
 
 
 def digest(value: object) -> str:

@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from zrun.launch.identity import contents
-from zrun.launch.identity.values import Value, digest
+from zrun.spec.identity import contents
+from zrun.spec.identity.values import Value, digest
 
 _DESCRIPTORS: Final = ("/dev/fd/", "/proc/self/fd/")
 """How the paths begin that a shell passes for `<(command)`."""

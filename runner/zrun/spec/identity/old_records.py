@@ -19,8 +19,8 @@ from typing import Final
 
 import msgspec
 
-from zrun.launch.identity.values import Differences, Value, digest
-from zrun.launch.identity.variables import identifying_variables
+from zrun.spec.identity.values import Differences, Value, digest
+from zrun.spec.identity.variables import identifying_variables
 
 _UNRECORDED: Final = re.compile(
     r"""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host import procfs
-from zrun.launch.identity.values import digest
+from zrun.spec.identity.values import digest
 
 _MAX_TEXT_BYTES: Final = 1 << 20
 _BLOCK_BYTES: Final = 1 << 18

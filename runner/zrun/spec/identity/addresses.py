@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from zrun.launch.identity.allocation import Allocation
+from zrun.spec.identity.allocation import Allocation
 
 _PORT: Final = re.compile(r"""((?<![a-z])port["']?\s*[=:\s]\s*["']?)\d{4,5}(?![\w.])""", re.IGNORECASE)
 """Matches `port=29500`, `port 29500` or `"port": 29500`. Group 1 is all that precedes the number."""

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.strings import moments
-from zrun.launch.identity.addresses import Addresses
-from zrun.launch.identity.temporary_paths import TemporaryPaths
-from zrun.launch.identity.values import Value
+from zrun.spec.identity.addresses import Addresses
+from zrun.spec.identity.temporary_paths import TemporaryPaths
+from zrun.spec.identity.values import Value
 
 _NAMED_AFTER_NODE: Final = re.compile(r"(?<!/)[/_.-]<node|<node[^>]*>[/_.-]")
 """Matches a masked node name within a longer name, as in `out-<node>`, under which results may be stored."""

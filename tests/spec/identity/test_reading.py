@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from zrun.launch.identity.reading import Reader
-from zrun.launch.identity.values import Identity, Value
-from zrun.launch.identity.variables import identifying_variables
+from zrun.spec.identity.reading import Reader
+from zrun.spec.identity.values import Identity, Value
+from zrun.spec.identity.variables import identifying_variables
 
 DAY_S = 86400
 

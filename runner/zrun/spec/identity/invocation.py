@@ -16,9 +16,9 @@ from typing import Final
 
 from zrun.core.moves import Move
 from zrun.core.strings.secret_references import hide_variables
-from zrun.launch.identity.reading import Reader
-from zrun.launch.identity.values import Identity, Value, digest
-from zrun.launch.identity.variables import identifying_variables
+from zrun.spec.identity.reading import Reader
+from zrun.spec.identity.values import Identity, Value, digest
+from zrun.spec.identity.variables import identifying_variables
 from zrun.spec.job import JobSpec
 from zrun.spec.secret_values import select_secrets
 
