@@ -12,7 +12,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.launch import command_record, finished_launches, launch_command, launch_record
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.launch_record import LaunchRecord
-from zrun.spec.identity import old_records
+from zrun.migrations import launch_records
 from zrun.spec.job import JobSpec
 
 HERE = Path(__file__).parent
@@ -31,7 +31,7 @@ def describe(rate, port, variables=SET):
 def test_format_1_tells_another_port_from_another_argument(rate, port, differing):
     now, old_command = describe(rate, port)
     earlier = finished_launches.find_earlier(RunFolder(HERE / "launch-1"), "first", old_command)
-    changed = old_records.compare_words(earlier.record.words, now.own_words, ())
+    changed = launch_records.compare_words(earlier.record.words, now.own_words, ())
     assert (changed.words, changed.has_moved) == (differing, False)
 
 

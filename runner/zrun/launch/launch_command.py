@@ -29,7 +29,7 @@ from zrun.launch.choice.records import LaunchRequest, PastRun
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
 from zrun.launch.same_command import Command
-from zrun.spec.identity import old_records
+from zrun.migrations import launch_records
 from zrun.spec.identity.invocation import Caller, Invocation, settings_of, which_copy
 from zrun.spec.identity.values import Differences, digest
 from zrun.spec.job import JobSpec
@@ -144,7 +144,7 @@ def _compare_with_old_run(current: LaunchCommand, record: CommandRecord) -> Diff
     variables = current.invocation.identity.variables
     # The old run did not record variables whose values looked new each time, like OUT=out/2026-01-31.
     unrecorded = old.launch.changing_variables
-    changed = old_records.changed_variables(record.variables, record.folder.job, variables, unrecorded)
+    changed = launch_records.changed_variables(record.variables, record.folder.job, variables, unrecorded)
     # If one of them names a place for results, assume that the script now writes elsewhere.
     has_moved = old.word_differences.has_moved or any(
         variables[name].is_place for name in variables.keys() & unrecorded
@@ -162,7 +162,9 @@ def _read_old_launch(current: LaunchCommand, folder: RunFolder) -> _OldLaunch:
     spec = msgspec.structs.replace(current.spec, checkpoint=checkpoint)
     # A word may name a settings file, so the comparison needs the digests of the files that the old rank 0 has read.
     read_digests = sources.read(sources.locate(folder.root, 0)).values()
-    return _OldLaunch(launch, spec, old_records.compare_words(launch.words, current.invocation.own_words, read_digests))
+    return _OldLaunch(
+        launch, spec, launch_records.compare_words(launch.words, current.invocation.own_words, read_digests)
+    )
 
 
 def _assume_first_launch(current: LaunchCommand) -> _OldLaunch:

@@ -19,7 +19,7 @@ import msgspec
 from zrun.core.host import atomic_files
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
-from zrun.spec.identity.old_records import Word
+from zrun.migrations.launch_records import Word
 from zrun.spec.identity.values import Identity
 
 FIRST_NODE: Final = "first"

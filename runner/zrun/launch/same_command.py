@@ -44,7 +44,7 @@ from zrun.launch.repeats.deleted_outputs import find_deleted_outputs
 from zrun.launch.repeats.liveness import has_processes
 from zrun.launch.start import adoption
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.spec.identity import old_records
+from zrun.migrations import launch_records
 from zrun.spec.identity.invocation import Invocation, settings_of
 from zrun.spec.identity.values import Differences, digest
 from zrun.spec.job import JobSpec
@@ -194,7 +194,9 @@ class Command:
         if record.command != digest([self.spec.run, *settings_of(self.spec, env.snapshot())]):
             return None
         variables = self.invocation.identity.variables
-        return Differences(variables=old_records.changed_variables(record.variables, record.folder.job, variables, ()))
+        return Differences(
+            variables=launch_records.changed_variables(record.variables, record.folder.job, variables, ())
+        )
 
     def exactly_matching_runs(self) -> list[PastRun]:
         """Return the runs that this very command has launched, newest first."""

@@ -11,5 +11,5 @@ differ, because nobody chooses them:
 
 reading.py finds those parts, with addresses.py and temporary_paths.py.
 variables.py names the variables that do not count, and values.py compares.
-old_records.py does the same for the runs of releases that recorded less.
+migrations/launch_records.py does the same for the runs of releases that recorded less.
 """
