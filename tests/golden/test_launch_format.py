@@ -24,7 +24,7 @@ def describe(rate, port, variables=SET):
     arguments = ["train.py", "--lr", rate, "--port", port, "--out", "out/20260101-1200"]
     spec = JobSpec("train", arguments, workdir="/project")
     with mock.patch.dict(os.environ, variables, clear=True):
-        return launch_command.describe(spec, CONTEXT, time.time()), launch_command.old_digest(spec, CONTEXT)
+        return launch_command.describe(spec, CONTEXT, time.time()), launch_records.old_digest(spec, CONTEXT)
 
 
 @pytest.mark.parametrize(("rate", "port", "differing"), [("0.1", "30000", ()), ("0.2", "20000", (2,))])

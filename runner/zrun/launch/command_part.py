@@ -53,6 +53,7 @@ from zrun.launch.repeats.passing_over import SkipRules
 from zrun.launch.repeats.run_search import RunSearch
 from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
+from zrun.migrations import launch_records
 from zrun.spec.identity.invocation import Invocation
 from zrun.spec.job import JobSpec
 
@@ -146,7 +147,7 @@ class CommandPart(RunObserver):
             names=frozenset({name, *(read_spec(run)["name"] for run in self._same_name_runs)}),
             # The command's earlier launches have taken these runs. Each has noted its record's path in its run.
             used_run_ids=frozenset(Path(record).parent.name for record in self._command_folder.notes("records")),
-            old_command=launch_command.old_digest(spec, context),
+            old_command=launch_records.old_digest(spec, context),
         )
 
     def _read_earlier(self, folder: RunFolder) -> EarlierLaunch | None:

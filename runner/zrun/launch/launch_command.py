@@ -15,23 +15,19 @@ command_part.py calls `describe` for the identity, and builds a LaunchCommand wi
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-import msgspec
-
-from zrun.client.stored import read_spec
-from zrun.core import env, sources
+from zrun.core import env
 from zrun.core.command.launcher_words import starts_launcher
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
-from zrun.launch import launch_record, runs
+from zrun.launch import runs
 from zrun.launch.choice.records import LaunchRequest, PastRun
 from zrun.launch.command_record import CommandRecord
-from zrun.launch.launch_record import FIRST_NODE, LaunchRecord
 from zrun.launch.same_command import Command
 from zrun.migrations import launch_records
-from zrun.spec.identity.invocation import Caller, Invocation, settings_of, which_copy
-from zrun.spec.identity.values import Differences, digest
+from zrun.spec.identity.invocation import Caller, Invocation
+from zrun.spec.identity.values import Differences
 from zrun.spec.job import JobSpec
 
 _OF_THE_SHELL: Final = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})
@@ -75,7 +71,7 @@ class LaunchCommand(Command):
         described: The launch's identity, from `describe`.
         names: The names that its earlier runs may have.
         used_run_ids: The runs that the running command's previous launches have taken.
-        old_command: The digest by which old records name the command, from `old_digest`.
+        old_command: The digest by which old records name the command, from `launch_records.old_digest`.
 
     """
 
@@ -106,72 +102,5 @@ class LaunchCommand(Command):
         return [*same, *super().find_twins()]
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
-        return _compare_with_old_run(self, record)
-
-
-# The records of releases up to 0.4.0
-#
-# They have no identity, but two files from which the comparison is pieced together:
-#
-#     launch-NODE.json (LaunchRecord)   the launch's words, and a `key` that stands for them
-#     command.json (CommandRecord)      its variables, and in `command`, one digest of that key and the settings
-
-
-def old_digest(spec: JobSpec, context: CommandContext) -> str:
-    """Return the digest by which releases up to 0.4.0 identified the command."""
-    command = context.job if context.is_job_file else [context.options.get("name") or context.words, context.workdir]
-    # `which_copy` tells parallel copies of one command apart, such as the tasks of a Slurm array.
-    return digest([command, which_copy(spec, env.snapshot())])
-
-
-class _OldLaunch(NamedTuple):
-    launch: LaunchRecord
-    spec: JobSpec
-    """Today's job, as the old launch would have had it."""
-    word_differences: Differences | None
-    """How today's words differ from the old ones, or None if even their number does."""
-
-
-def _compare_with_old_run(current: LaunchCommand, record: CommandRecord) -> Differences | None:
-    """Compare with a run of a release up to 0.4.0. Return None if it cannot be this launch's."""
-    old = _read_old_launch(current, record.folder)
-    if old.word_differences is None:
-        return None
-    # The settings are equal if today's, together with the old key, give the recorded digest.
-    if record.command != digest([[old.launch.key], *settings_of(old.spec, env.snapshot())]):
-        return None
-
-    variables = current.invocation.identity.variables
-    # The old run did not record variables whose values looked new each time, like OUT=out/2026-01-31.
-    unrecorded = old.launch.changing_variables
-    changed = launch_records.changed_variables(record.variables, record.folder.job, variables, unrecorded)
-    # If one of them names a place for results, assume that the script now writes elsewhere.
-    has_moved = old.word_differences.has_moved or any(
-        variables[name].is_place for name in variables.keys() & unrecorded
-    )
-    return Differences(old.word_differences.words, changed, has_moved)
-
-
-def _read_old_launch(current: LaunchCommand, folder: RunFolder) -> _OldLaunch:
-    launch = launch_record.read(launch_record.locate(folder, FIRST_NODE, current.old_command))
-    if launch is None:
-        return _assume_first_launch(current)
-
-    # Each launch got a `checkpoint.dir` of its own, which must not count as a changed setting.
-    checkpoint = msgspec.structs.replace(current.spec.checkpoint, dir=read_spec(folder)["checkpoint"]["dir"])
-    spec = msgspec.structs.replace(current.spec, checkpoint=checkpoint)
-    # A word may name a settings file, so the comparison needs the digests of the files that the old rank 0 has read.
-    read_digests = sources.read(sources.locate(folder.root, 0)).values()
-    return _OldLaunch(
-        launch, spec, launch_records.compare_words(launch.words, current.invocation.own_words, read_digests)
-    )
-
-
-def _assume_first_launch(current: LaunchCommand) -> _OldLaunch:
-    """Stand in for a launch whose run directory is gone, so that only the record beside its checkpoints is left.
-
-    This builds the key that a command's first launch, number 0, would have had with today's words. If the old words
-    were different, so was the key, and `_compare_with_old_run` rejects the run.
-    """
-    key = digest([current.old_command, digest(current.spec.run), 0])
-    return _OldLaunch(LaunchRecord(0, key=key), current.spec, Differences())
+        recorded = launch_records.OldCommand(record.folder, record.command, record.variables)
+        return launch_records.compare_launch(recorded, self.spec, self.invocation, self.old_command)

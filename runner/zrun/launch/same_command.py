@@ -45,8 +45,8 @@ from zrun.launch.repeats.liveness import has_processes
 from zrun.launch.start import adoption
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.migrations import launch_records
-from zrun.spec.identity.invocation import Invocation, settings_of
-from zrun.spec.identity.values import Differences, digest
+from zrun.spec.identity.invocation import Invocation
+from zrun.spec.identity.values import Differences
 from zrun.spec.job import JobSpec
 
 _POLL_S: Final = 0.25
@@ -191,12 +191,8 @@ class Command:
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
         """Compare with the record of a release up to 0.4.0."""
-        if record.command != digest([self.spec.run, *settings_of(self.spec, env.snapshot())]):
-            return None
-        variables = self.invocation.identity.variables
-        return Differences(
-            variables=launch_records.changed_variables(record.variables, record.folder.job, variables, ())
-        )
+        recorded = launch_records.OldCommand(record.folder, record.command, record.variables)
+        return launch_records.compare_command(recorded, self.spec, self.invocation)
 
     def exactly_matching_runs(self) -> list[PastRun]:
         """Return the runs that this very command has launched, newest first."""

@@ -7,6 +7,11 @@ expect that part to change.
 An old record has a `Word` for each argument, and a digest for each environment variable. Today's command has a `Value`
 for each. For example, one with the `text` "--port=29500" has the `shape` "--port=<port>", in which a placeholder stands
 for the part that may change.
+
+The old records have no identity. For a launch below a command, the comparison is pieced together from two files:
+
+    launch-DIGEST-first.json   the launch's words, and a `key` that stands for them
+    command.json               its variables, and in `command`, one digest of that key and the settings
 """
 
 import hashlib
@@ -15,12 +20,18 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
+from zrun.core import env, sources
+from zrun.core.ipc.command_folder import CommandContext
+from zrun.core.run_dir import RunFolder
+from zrun.migrations.spec import read_stored_spec
+from zrun.spec.identity.invocation import Invocation, settings_of, which_copy
 from zrun.spec.identity.values import Differences, Value, digest
 from zrun.spec.identity.variables import identifying_variables
+from zrun.spec.job import Checkpoint, JobSpec
 
 _UNRECORDED: Final = re.compile(
     r"""
@@ -59,6 +70,87 @@ class Word(msgspec.Struct, frozen=True, array_like=True):
 
     digest: str
     kind: Kind
+
+
+class OldCommand(NamedTuple):
+    """An old command.json: its run, the digest of its words and settings, and the digests of its variables."""
+
+    folder: RunFolder
+    command: str
+    variables: Mapping[str, str]
+
+
+class _OldLaunchRecord(msgspec.Struct, frozen=True):
+    key: str = ""
+    words: list[Word] = []
+    changing_variables: list[str] = []
+
+
+class _OldLaunch(NamedTuple):
+    launch: _OldLaunchRecord
+    spec: JobSpec
+    """Today's job, as the old launch would have had it."""
+    word_differences: Differences | None
+    """How today's words differ from the old ones, or None if even their number does."""
+
+
+def old_digest(spec: JobSpec, context: CommandContext) -> str:
+    """Return the digest by which releases up to 0.4.0 identified the command."""
+    command = context.job if context.is_job_file else [context.options.get("name") or context.words, context.workdir]
+    # `which_copy` tells parallel copies of one command apart, such as the tasks of a Slurm array.
+    return digest([command, which_copy(spec, env.snapshot())])
+
+
+def compare_command(record: OldCommand, spec: JobSpec, now: Invocation) -> Differences | None:
+    """Compare a command with an old run. Return None if that cannot be this command's."""
+    if record.command != digest([spec.run, *settings_of(spec, env.snapshot())]):
+        return None
+    return Differences(variables=changed_variables(record.variables, record.folder.job, now.identity.variables, ()))
+
+
+def compare_launch(record: OldCommand, spec: JobSpec, now: Invocation, old_command: str) -> Differences | None:
+    """Like `compare_command`, for a launch below the command whose `old_digest` is `old_command`."""
+    old = _read_old_launch(record.folder, spec, now, old_command)
+    if old.word_differences is None:
+        return None
+    # The settings are equal if today's, together with the old key, give the recorded digest.
+    if record.command != digest([[old.launch.key], *settings_of(old.spec, env.snapshot())]):
+        return None
+
+    variables = now.identity.variables
+    # The old run did not record variables whose values looked new each time, like OUT=out/2026-01-31.
+    unrecorded = old.launch.changing_variables
+    changed = changed_variables(record.variables, record.folder.job, variables, unrecorded)
+    # If one of them names a place for results, assume that the script now writes elsewhere.
+    has_moved = old.word_differences.has_moved or any(
+        variables[name].is_place for name in variables.keys() & unrecorded
+    )
+    return Differences(old.word_differences.words, changed, has_moved)
+
+
+def _read_old_launch(folder: RunFolder, spec: JobSpec, now: Invocation, old_command: str) -> _OldLaunch:
+    try:
+        text = (folder.root / f"launch-{old_command}-first.json").read_bytes()
+        launch = msgspec.json.decode(text, type=_OldLaunchRecord)
+    except (OSError, msgspec.DecodeError):
+        return _assume_first_launch(spec, old_command)
+
+    # Each launch got a `checkpoint.dir` of its own, which must not count as a changed setting.
+    directory = read_stored_spec(folder).get("checkpoint", {}).get("dir", Checkpoint().dir)
+    spec = msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=directory))
+    # A word may name a settings file, so the comparison needs the digests of the files that the old rank 0 has read.
+    read_digests = sources.read(sources.locate(folder.root, 0)).values()
+    return _OldLaunch(launch, spec, compare_words(launch.words, now.own_words, read_digests))
+
+
+def _assume_first_launch(spec: JobSpec, old_command: str) -> _OldLaunch:
+    """Stand in for a launch whose run directory is gone, so that only the record beside its checkpoints is left.
+
+    This builds the key that a command's first launch, number 0, would have had with today's words. If the old words
+    were different, so was the key, and `compare_launch` rejects the run.
+    """
+    key = digest([old_command, digest(spec.run), 0])
+    return _OldLaunch(_OldLaunchRecord(key), spec, Differences())
 
 
 def changed_variables(
