@@ -11,5 +11,6 @@ its files. The decisions do not import this package. A rank's saved state is con
     spec.py             a stored job, in spec.json, resume.json, slurm.json and the journal
     job_yaml.py         a run's own job.yaml
     timings.py          learned.json
+    series.py           series.json
     launch_records.py   command.json and launch-*.json up to 0.4.0, which are digests, and so can only be compared
 """

@@ -26,6 +26,7 @@ from zrun.decisions.views.save_time import SaveTime
 from zrun.decisions.views.schema import LossStatus
 from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.points import MAX_CHARTS, Points, Summary
+from zrun.migrations.series import upgrade_series
 from zrun.wire.metrics import ChartData, LastLoss
 from zrun.wire.report import Vitals
 from zrun.wire.usage import NodeUsage
@@ -235,25 +236,22 @@ class Series:
         return {name: summary for name, summary in values.items() if name in self._charted_metrics}
 
     def _read(self, path: Path) -> None:
-        """Continue from the stored file, if it is valid.
-
-        zrun 0.1.0 and 0.2.0 wrote only `every_s`, `saving_s` and columns of samples.
-        """
+        """Continue from the stored file, if it is valid."""
         try:
-            stored = json.loads(path.read_text())
-            steps = Points(max(1, int(stored.get("steps_per_point", 1))))
+            stored = upgrade_series(json.loads(path.read_text()))
+            steps = Points(max(1, int(stored["steps_per_point"])))
             usage = Points(max(FIRST_EVERY_S, float(stored["every_s"])))
             for point in from_columns(stored["columns"], "step"):
                 steps.add(point.attempt, point.x, point.at, point.values)
-            if "usage" in stored:
+            if stored["usage"]:
                 for point in from_columns(stored["usage"], "at_s"):
                     usage.add(point.attempt, point.x, point.at, point.values)
 
-            self._time = TimeChart.from_dict(stored["time"]) if "time" in stored else self._time
+            self._time = TimeChart.from_dict(stored["time"]) if stored["time"] else self._time
             loss = _stored_loss(stored)
             newest = steps.newest()
-            # Releases up to 0.6.0 stored only the total. It goes under attempt 0, which stands for an unknown one.
-            saving_by_attempt = stored.get("saving_by_attempt", {0: stored["saving_s"]})
+            has_uncharted_metrics = bool(stored["omitted"])
+            saving_by_attempt = stored["saving_by_attempt"]
             save_time = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving_by_attempt.items()})
             if loss is not None and newest is not None:
                 self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))
@@ -263,29 +261,19 @@ class Series:
         self.save_time = save_time
         self._steps = steps
         self._usage = usage
-        self._has_uncharted_metrics = bool(stored.get("omitted"))
+        self._has_uncharted_metrics = has_uncharted_metrics
         self._charted_metrics = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
 
 
 def read_loss(folder: RunFolder) -> LossStatus | None:
     """Return the newest loss in a run's file, if it has one."""
     try:
-        return _stored_loss(json.loads((folder.root / FILE).read_text()))
+        return _stored_loss(upgrade_series(json.loads((folder.root / FILE).read_text())))
     except (*_INVALID, IndexError):
         return None
 
 
 def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
-    """Return the newest loss in the contents of a file.
-
-    An old file has no `loss` key. Its samples hold the latest values, with a gap for a non-finite one, so only the last
-    sample counts.
-    """
-    if "loss" in stored:
-        loss = stored["loss"]
-        return {"name": loss["name"], "step": loss["step"], "value": loss["value"]} if loss else None
-    columns = stored["columns"]
-    name = max(columns, key=loss_priority)
-    if not loss_priority(name) or not columns[name] or columns[name][-1] is None:
-        return None
-    return {"name": name, "step": int(columns["step"][-1]), "value": float(columns[name][-1])}
+    """Return the newest loss in the contents of a file."""
+    loss = stored["loss"]
+    return {"name": loss["name"], "step": loss["step"], "value": loss["value"]} if loss else None
