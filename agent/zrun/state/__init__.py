@@ -13,6 +13,7 @@ to disk. A restart restores the newest copy, and returns the loaders to their po
     marks/            the states of streams and datasets, with which the data cursor in loaders/ seeks
     audit/            finds state that a resume would lack
     checkpointer.py   stores a state, through disk/ and snapshot/, which use tensors/
+    upgrade.py        converts what earlier releases have saved in another form
 
 It builds on zrun.restart and zrun.watch. Without it, a framework resumes only from its own checkpoints.
 """

@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 from zrun.integrations.lightning import moved_folder
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.attributes.attributes import SELF, Attributes, by_class
+from zrun.state.upgrade import upgrade_hook_state
 
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """The attributes in which a ModelCheckpoint tracks its latest save. Its `state_dict()` omits them."""
@@ -89,7 +90,7 @@ class HookState:
 
         If the training is `finished`, no further hook will create an attribute, so missing ones are not reported.
         """
-        self._convert_old_format()
+        upgrade_hook_state(self._saved, self.attribute_state.pending_records)
 
         # AttributeState has loaded one record for each attribute, and `apply` below puts them into the objects. The
         # name SELF stands for an object's state_dict(): {"ModelCheckpoint.self": {"state": {"best_model_path": ...}}}.
@@ -101,23 +102,3 @@ class HookState:
                 record["state"] = moved_folder.carry_over(self._trainer, callback, record["state"])
                 vars(callback).update(self._saved["counters"].get(name, {}))
         self.attribute_state.apply(final=final, quiet=finished)
-
-    def _convert_old_format(self) -> None:
-        """Turn the two entries that this class had saved in earlier releases into records of AttributeState.
-
-        exported[name] = state                 becomes   name.SELF: {"state": state}
-        changed[name]["values"][key] = value   becomes   name.key:  {"tensors": value, "on_cpu": ...}
-        key in changed[name]["created"]        becomes   name.key:  {"omitted": ""}, which a start hook creates again
-        """
-        records = self.attribute_state.pending_records
-        for name, state in self._saved.pop("exported", {}).items():
-            records[f"{name}.{SELF}"] = {"omitted": "it could not be saved"} if state is None else {"state": state}
-
-        for name, changes in self._saved.pop("changed", {}).items():
-            changed = {
-                key: {"tensors": tensors, "on_cpu": key in changes["on_host"]}
-                for key, tensors in changes["values"].items()
-            }
-            created = {key: {"omitted": ""} for key in changes["created"]}
-            for key, record in (changed | created).items():
-                records.setdefault(f"{name}.{key}", record)

@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.integrations.lightning.stream_offsets import StreamOffsets, upcoming_batch
 from zrun.state.components import rng
-from zrun.state.loaders.loader_workers import legacy_worker_state
 from zrun.state.loaders.reading import EpochReader
+from zrun.state.upgrade import upgrade_validation_workers
 from zrun.watch.rank.context import current_rank
 
 _ALWAYS_REREAD: Final = 3
@@ -47,7 +47,7 @@ class ReplayTarget:
     def from_state(cls, state: dict[str, Any]) -> "ReplayTarget":
         """Read what `DataPosition.state_dict` has returned, in any release."""
         if "validation_workers" in state:
-            _upgrade_validation_workers(state)
+            upgrade_validation_workers(state)
         return cls(state["reader"], state["at_first_read"], state["fetched"], state.get("own"))
 
     def move_to(self, batches: int) -> None:
@@ -55,15 +55,6 @@ class ReplayTarget:
         self.moved_to = batches
         self.fetcher_counters = None
         self.legacy_loader_states = None
-
-
-def _upgrade_validation_workers(state: dict[str, Any]) -> None:
-    """Copy an earlier release's record of the validation loaders into the reader's state, where OtherLoaders reads it.
-
-    That record has one flag per loader: [False, True] says that only the loader now named "1" had running workers.
-    """
-    running = [str(number) for number, started in enumerate(state["validation_workers"]) if started]
-    state["reader"]["others"] = {"named": dict.fromkeys(running, legacy_worker_state(running=True)), "unknown": []}
 
 
 class FetcherReplay:

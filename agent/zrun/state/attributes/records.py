@@ -13,7 +13,7 @@ It may also have:
 """
 
 from collections.abc import Mapping
-from itertools import filterfalse, repeat
+from itertools import filterfalse
 from typing import Any, Final
 
 import torch
@@ -29,7 +29,6 @@ from zrun.state.attributes.packing import Packer
 from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.data import generators
 from zrun.state.data.walker import CONTAINERS, Found, is_random_generator
-from zrun.state.tensors import placement
 from zrun.state.tensors.values import encode
 from zrun.watch.objects.digests import is_dense
 from zrun.watch.objects.proxies import is_dead_proxy
@@ -139,21 +138,6 @@ def has_objects(record: Mapping[str, Any]) -> bool:
         if isinstance(value, CONTAINERS):
             values += value.values() if isinstance(value, dict) else value
     return False
-
-
-def read_old_devices(record: Mapping[str, Any]) -> None:
-    """Mark the tensors that a record of zrun 0.5.0 or older wants restored to the host.
-
-    Such a record has "on_cpu": a list with one flag per tensor or, in the oldest ones, a single flag for all.
-    """
-    if "on_cpu" not in record:
-        return
-    tensors: dict[str, torch.Tensor] = {}
-    encode(record["tensors"], "", tensors)
-    flags = record["on_cpu"] if isinstance(record["on_cpu"], list) else repeat(record["on_cpu"])
-    for tensor, was_on_host in zip(tensors.values(), flags, strict=False):
-        if was_on_host:
-            placement.set_destination(tensor, placement.HOST)
 
 
 def split_path(path: str) -> tuple[str, str]:

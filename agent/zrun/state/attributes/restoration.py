@@ -28,12 +28,13 @@ from zrun.state.attributes.fingerprints import is_stateful
 from zrun.state.attributes.marker_verdicts import MarkerVerdicts
 from zrun.state.attributes.markers import Verdict
 from zrun.state.attributes.method_source import MethodSource
-from zrun.state.attributes.records import TOO_LONG, has_objects, is_plain, read_old_devices, split_path
+from zrun.state.attributes.records import TOO_LONG, has_objects, is_plain, split_path
 from zrun.state.attributes.survey import AttributeSurvey
 from zrun.state.attributes.unpacking import Unpacker
 from zrun.state.attributes.unsavable import HINT
 from zrun.state.data import generators
 from zrun.state.data.object_access import attributes_of, set_attribute
+from zrun.state.upgrade import read_old_devices
 from zrun.watch.rank.context import current_rank
 
 _ABSENT: Final = "it does not exist when training begins"

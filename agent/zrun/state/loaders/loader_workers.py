@@ -184,8 +184,3 @@ def base_of(loader: Any) -> Any:
     # A subclass may never have called DataLoader.__init__, which sets this attribute.
     is_initialized = isinstance(base, DataLoader) and "persistent_workers" in vars(base)
     return base if is_initialized else None
-
-
-def legacy_worker_state(*, running: bool) -> dict[str, Any]:
-    """Return the state of workers in a save of an earlier release, which tells at most whether they were running."""
-    return {"running": running}

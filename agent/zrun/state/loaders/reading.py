@@ -25,7 +25,7 @@ from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.epoch_datasets import EpochDatasets
 from zrun.state.loaders.epoch_order import EpochOrder
-from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of, legacy_worker_state
+from zrun.state.loaders.loader_workers import OtherLoaders, TrainingWorkers, base_of
 from zrun.state.loaders.outcome import Quality
 from zrun.state.loaders.own_generators import (
     GeneratorRecord,
@@ -38,6 +38,7 @@ from zrun.state.loaders.own_generators import (
 from zrun.state.loaders.progress import RereadProgress, rereading
 from zrun.state.loaders.saved_epoch import SavedEpoch, relabel_samplers, relabel_streams
 from zrun.state.loaders.sources import is_stream
+from zrun.state.upgrade import legacy_worker_state
 from zrun.watch.objects import digests
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of
