@@ -8,7 +8,7 @@ Say that `zrun train.py` was preempted, and is run again. The launch then uses a
 3. If the job fails, `was_refused` says whether the choice was wrong, so that a new run must start instead.
 
 A command's *identity* is its settings, words and environment variables, apart from ports, temporary names and the like
-(identity/). Two commands are the same if their identities are.
+(spec/identity/). Two commands are the same if their identities are.
 """
 
 import time
