@@ -12,6 +12,7 @@ from tests.stories.promises import check_promises
 from tests.stories.run import RANKS, read_records
 from tests.stories.story import CAPTURED
 from tests.stories.user_checkpoints import check_user_checkpoints
+from tests.support.stamps import find_unstamped
 
 COMPLAINT = re.compile(
     r"zrun: warning: |resume risk \[|was disabled| is off because| is incomplete because|checkpoint skipped"
@@ -38,6 +39,7 @@ def check(story, run, reference_folder):
     check_only_copy(story, run, references[0])
     check_user_checkpoints(story, run, reference_folder)
     check_watched(run)
+    assert find_unstamped(run.job.run_dir) == []
     check_complaints(run, story.expected)
 
 

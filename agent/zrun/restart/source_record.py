@@ -20,6 +20,7 @@ from zrun.core import sources
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.host.storage_thread import StorageThread
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.watch.process.own_modules import file_of, is_user_module
 
@@ -160,7 +161,7 @@ class Sources:
         """Add the digests of those files that are new to the record, and write it."""
         with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
             self._digests |= sources.hash_files(file for file in files if file not in self._digests)
-            self._storage.post(partial(_replace, self._record, json.dumps(self._digests)))
+            self._storage.post(partial(_replace, self._record, json.dumps(stamp(self._digests))))
 
     def poll(self, _at_boundary: bool) -> None:
         """Record the user's newly imported modules. Called by both the watcher thread and the training thread."""

@@ -26,6 +26,7 @@ from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, U
 from zrun.core.host import locks
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the commands import it from here
+from zrun.core.release import without_stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import StatusView, decode_status
@@ -122,7 +123,7 @@ class Target:
 
     def verdict_json(self) -> dict[str, Any]:
         """Return the contents of verdict.json as they are; {} if there are none."""
-        return read_json(self.folder.verdict_file) if self.folder else {}
+        return without_stamp(read_json(self.folder.verdict_file)) if self.folder else {}
 
     def crash_loop(self) -> str:
         """Which of the run's own processes keeps crashing and why, according to its supervisor; empty if none."""

@@ -15,6 +15,7 @@ from typing import Final
 from zrun.core import env, stdio
 from zrun.core.host import atomic_files, locks
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.release import stamp
 
 _TRIES: Final = 1000
 _TYPICAL_LINE_BYTES: Final = 150
@@ -72,7 +73,7 @@ def register(job: str, name: str, folder: Path, *, coordinator: str = "", host: 
 def _append_entry(path: Path, entry: RunEntry) -> None:
     """Append an entry, and try again whenever another process has replaced the file by compacting it."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    line = json.dumps(asdict(entry)) + "\n"
+    line = json.dumps(stamp(asdict(entry))) + "\n"
     for _ in range(_TRIES):
         try:
             if _append(path, line.encode()):
@@ -103,7 +104,7 @@ def _append(path: Path, line: bytes) -> bool:
 
 def _compact(path: Path) -> None:
     """Drop duplicate and deleted runs. The caller must hold the lock."""
-    kept = [json.dumps(asdict(entry)) for entry in reversed(list_runs())]
+    kept = [json.dumps(stamp(asdict(entry))) for entry in reversed(list_runs())]
     atomic_files.write_bytes(path, ("\n".join(kept) + "\n").encode())
 
 

@@ -17,6 +17,7 @@ from typing_extensions import TypedDict
 from zrun.core.host import atomic_files
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import read_json
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import decode
 from zrun.migrations.spec import upgrade_spec
@@ -94,7 +95,7 @@ def read(folder: RunFolder | None) -> SlurmRecord | None:
 def write(folder: RunFolder, record: SlurmRecord) -> None:
     """Store the record, and discard what was noted about an earlier end."""
     (folder.root / _END).unlink(missing_ok=True)
-    atomic_files.write_json(locate(folder), record)
+    atomic_files.write_json(locate(folder), stamp(record))
 
 
 def read_submission(folder: RunFolder) -> Submission | None:
@@ -124,4 +125,4 @@ def read_end(folder: RunFolder, job: str) -> SlurmEnd:
 
 def write_end(folder: RunFolder, end: SlurmEnd) -> None:
     with suppress(OSError):  # Slurm is then asked again
-        atomic_files.write_json(folder.root / _END, end)
+        atomic_files.write_json(folder.root / _END, stamp(end))

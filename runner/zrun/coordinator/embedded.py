@@ -29,6 +29,7 @@ from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.lenient_json import read_json
 from zrun.core.moves import Move
+from zrun.core.release import without_stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
 from zrun.decisions.events import Command, Submitted
@@ -78,7 +79,7 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
     if not path.exists():
         return event_number
     job = next(iter(cluster.jobs.values()))
-    options = read_json(path)
+    options = without_stamp(read_json(path))
     move = options.pop("moved", None)
     if job.state.run_dir != str(folder.root):
         options["moved"] = _find_move(job.state, folder, move)

@@ -18,6 +18,7 @@ from zrun.core.host.private_files import read_plain
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.command_folder import NOTIFYING_JOB
 from zrun.core.lenient_json import parse_objects
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.notifications import Notification
 
@@ -54,7 +55,9 @@ class LaunchMessages:
 
             facts = launch.redactor.value({"job": launch.id, "state": launch.state.state.value, **message.facts})
             redacted = replace(message, key=key, text=launch.redactor.text(message.text), facts=facts)
-            self._cluster.file_writer.append_line(outer.root, outer.launch_messages, json.dumps(asdict(redacted)))
+            self._cluster.file_writer.append_line(
+                outer.root, outer.launch_messages, json.dumps(stamp(asdict(redacted)))
+            )
 
     def read(self, job: JobRecord) -> list[Notification]:
         """Return all messages of the job's launches, oldest first. There are none while the storage is away."""

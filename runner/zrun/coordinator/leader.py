@@ -32,6 +32,7 @@ from zrun.coordinator.recovery import rebuild
 from zrun.coordinator.server.http import Listener, fingerprint_token
 from zrun.core.host import deleted_files
 from zrun.core.host.atomic_files import write_json
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 
@@ -169,7 +170,7 @@ class Coordinator:
         announcement = {"address": address, "pid": os.getpid()}
         path = RunFolder(self.state_dir).coordinator_address_file
         try:
-            await asyncio.to_thread(write_json, path, announcement)
+            await asyncio.to_thread(write_json, path, stamp(announcement))
         except OSError as error:
             self.log.warning("coordinator.json cannot be written", why=str(error))
         self.log.info("serving", address=address, why="started", jobs=len(self.cluster.jobs))

@@ -19,6 +19,7 @@ from zrun.coordinator.launch_messages import LaunchMessages, notifying_job
 from zrun.coordinator.webhook import DeliveryResult, build_body, deliver
 from zrun.core.host.private_files import read_plain
 from zrun.core.lenient_json import parse_objects
+from zrun.core.release import stamp
 from zrun.core.strings.formatting import current_timestamp
 from zrun.decisions.views.notifications import Notification, list_notifications
 
@@ -152,7 +153,9 @@ class Notifier:
         }
         file_writer = self._cluster.file_writer
         folder = job.folder
-        file_writer.append_line(folder.root, folder.sent_notifications_file, json.dumps(line, ensure_ascii=False))
+        file_writer.append_line(
+            folder.root, folder.sent_notifications_file, json.dumps(stamp(line), ensure_ascii=False)
+        )
 
         log = job.log.info if outcome.delivered else job.log.warning
         log(

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.private_files import read_plain
+from zrun.core.release import without_stamp
 
 OUTPUT: Final = "output"
 
@@ -22,7 +23,7 @@ def locate(run_dir: Path, rank: int) -> Path:
 def read(record: Path) -> dict[str, str]:
     """Return the recorded digests by path, or none if the record is missing or damaged."""
     try:
-        return dict(json.loads(read_plain(record)))
+        return without_stamp(dict(json.loads(read_plain(record))))
     except (OSError, ValueError, TypeError):
         return {}
 

@@ -17,6 +17,7 @@ from typing import Final
 
 from zrun.core.host.private_files import read_plain, write_text
 from zrun.core.host.procfs import read_or_empty
+from zrun.core.release import stamp, without_stamp
 from zrun.core.run_dir import RunFolder
 
 _OFFER: Final = "other-runs.json"
@@ -36,7 +37,7 @@ def offer(folder: RunFolder, runs: Sequence[OtherRun]) -> None:
         # Without the file, the new run does not give way. The launch has already told the user how to continue the
         # earlier runs.
         with suppress(OSError):
-            write_text(folder.root / _OFFER, json.dumps([asdict(run) for run in runs]))
+            write_text(folder.root / _OFFER, json.dumps([stamp(asdict(run)) for run in runs]))
 
 
 def take_offer(folder: RunFolder) -> list[OtherRun]:
@@ -46,7 +47,7 @@ def take_offer(folder: RunFolder) -> list[OtherRun]:
         (folder.root / _OFFER).unlink()
     except (OSError, ValueError):
         return []
-    return [OtherRun(**entry) for entry in entries]
+    return [OtherRun(**without_stamp(entry)) for entry in entries]
 
 
 def write_match(folder: RunFolder, job: str) -> None:

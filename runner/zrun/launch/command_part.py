@@ -32,6 +32,7 @@ from zrun.core import env
 from zrun.core.host.private_files import open_append
 from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
+from zrun.core.release import RELEASE
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.formats.script_saves.ultralytics_calls import read_calls
@@ -317,7 +318,9 @@ class CommandPart(RunObserver):
         changes = launch_command.changed_variables(self._context, self._variables)
         caller = self._matcher.invocation.caller.with_hashed_texts(folder.job)
         # `to_store` returns the variables that may be written to disk, and the names of those that are withheld.
-        return LaunchRecord(self._launch_position, caller, *launch_environment.to_store(changes, self.spec))
+        return LaunchRecord(
+            self._launch_position, caller, *launch_environment.to_store(changes, self.spec), release=RELEASE
+        )
 
     def _adopt_record(self, path: Path) -> None:
         """Make the record at `path` belong to the running command.

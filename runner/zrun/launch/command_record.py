@@ -15,6 +15,7 @@ import msgspec
 from zrun.client.stored import read_spec
 from zrun.core import env, split_runs
 from zrun.core.host import atomic_files
+from zrun.core.release import RELEASE
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.directory import CONTROL
 from zrun.spec.identity.invocation import Invocation
@@ -33,6 +34,7 @@ class CommandRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             of the two a repetition means.
         command: In those old records, a digest of the words and the settings.
         variables: In those old records, the digests of the variables.
+        release: The record's stamp (core/release.py).
 
     """
 
@@ -41,11 +43,13 @@ class CommandRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     has_twin: bool = False
     command: str = ""
     variables: dict[str, str] = {}
+    release: str = ""
 
     @classmethod
     def of(cls, folder: RunFolder, identity: Identity, *, has_twin: bool) -> "CommandRecord":
         # A path may have bytes that are not valid UTF-8. JSON cannot hold those, so they are replaced.
-        return cls(str(folder.root).encode(errors="replace").decode(), identity.with_hashed_texts(folder.job), has_twin)
+        run_dir = str(folder.root).encode(errors="replace").decode()
+        return cls(run_dir, identity.with_hashed_texts(folder.job), has_twin, release=RELEASE)
 
     @property
     def folder(self) -> RunFolder:

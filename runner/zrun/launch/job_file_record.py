@@ -15,6 +15,7 @@ import msgspec
 
 from zrun.core import env
 from zrun.core.host import atomic_files
+from zrun.core.release import RELEASE
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.secret_references import replace_secrets_with_references
 from zrun.spec.identity.invocation import read_variables
@@ -39,6 +40,7 @@ class JobFileRecord(msgspec.Struct, frozen=True):
         referenced: The names of the variables that the file expands, such as LR for `run: train.py --lr $LR`.
         inserted: The positions in `run` of the words that are not in the file's text, like that value of LR. If such a
             word differs at the next launch, that is no sign that the file was edited.
+        release: The stored record's stamp (core/release.py).
 
     """
 
@@ -46,6 +48,7 @@ class JobFileRecord(msgspec.Struct, frozen=True):
     passed: frozenset[str] = frozenset()
     referenced: frozenset[str] = frozenset()
     inserted: frozenset[int] = frozenset()
+    release: str = ""
 
     @classmethod
     def of(
@@ -82,7 +85,7 @@ class JobFileRecord(msgspec.Struct, frozen=True):
         return cls(identity, frozenset(passed), referenced - _INSTALLATION_VARIABLES, inserted)
 
     def write(self, folder: RunFolder) -> None:
-        hidden = msgspec.structs.replace(self, identity=self.identity.with_hashed_texts(folder.job))
+        hidden = msgspec.structs.replace(self, identity=self.identity.with_hashed_texts(folder.job), release=RELEASE)
         with suppress(OSError):  # the run is then recognized like one of release 0.5.0, which kept no record
             atomic_files.write_bytes(folder.root / _FILE, msgspec.json.encode(hidden, order="sorted"))
 

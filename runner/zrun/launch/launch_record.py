@@ -40,6 +40,7 @@ class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         words: In format 1, the launch's words.
         key: In format 1, what stood for those words in command.json.
         changing_variables: In format 1, the variables that command.json left out.
+        release: The record's stamp (core/release.py).
 
     """
 
@@ -53,6 +54,7 @@ class LaunchRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     words: list[Word] = []
     key: str = ""
     changing_variables: list[str] = []
+    release: str = ""
 
     def write(self, path: Path) -> None:
         with suppress(OSError):  # the next command then starts this launch over, and says so

@@ -24,6 +24,7 @@ from zrun.core.errors import Exit, UsageError
 from zrun.core.host import atomic_files
 from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.lenient_json import read_json
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
 from zrun.launch import runs
@@ -140,7 +141,7 @@ def _write_record(folder: RunFolder, submission: Submission | None, scontrol_fie
 def keep_job_file(folder: RunFolder, file: Path, text: str) -> None:
     """Keep the text for the next allocation, because a user's own batch script has only the file's path."""
     kept = {"job": slurm_commands.enclosing_job(), "file": str(file), "text": text}
-    atomic_files.write_json(folder.root / _JOB_FILE, kept)
+    atomic_files.write_json(folder.root / _JOB_FILE, stamp(kept))
 
 
 def find_job_file(runs_dir: Path, file: Path) -> str | None:

@@ -15,6 +15,7 @@ from zrun.agent.launch import preflight
 from zrun.agent.launch.setup_environment import SetupEnvironment
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.trust import read_own
+from zrun.core.release import stamp, without_stamp
 from zrun.spec.job import JobSpec, Resources
 from zrun.wire.report import Vitals
 
@@ -46,7 +47,7 @@ class SetupMarkers:
             if read_own(self._setup_done) != _digest(spec.setup):
                 return True  # the user has edited the commands since they ran
             stored = json.loads(read_own(self._environment_file)) if self._environment_file.exists() else {}
-            self.remember(spec.setup, SetupEnvironment(**stored))
+            self.remember(spec.setup, SetupEnvironment(**without_stamp(dict(stored))))
         except (OSError, ValueError, TypeError):
             return True  # the marker is missing, or a file is damaged
         return False
@@ -64,7 +65,7 @@ class SetupMarkers:
         with contextlib.suppress(OSError):
             # Remove the old marker first, or a failure halfway would pair it with the new commands' environment.
             self._setup_done.unlink(missing_ok=True)
-            write_bytes(self._environment_file, json.dumps(msgspec.structs.asdict(self._environment)).encode())
+            write_bytes(self._environment_file, json.dumps(stamp(msgspec.structs.asdict(self._environment))).encode())
             write_bytes(self._setup_done, _digest(text))
 
     def check_resources(self, wanted: Resources, vitals: Vitals, run_dir: Path, shm: Path) -> None:

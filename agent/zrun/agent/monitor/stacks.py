@@ -28,6 +28,7 @@ from zrun.core.host import procfs, syscalls
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.ipc.heartbeat_reader import CollectiveRecord
+from zrun.core.release import stamp
 from zrun.core.strings.formatting import format_ranks
 from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import read_tail
@@ -79,7 +80,9 @@ async def collect(targets: Sequence[DumpTarget], into: Path, node: str, now: flo
     """
     make_folder(into / "last-lines")
     facts = redactor.value([_facts(target, now) for target in targets])
-    write_text(into / f"node-{node}.json", json.dumps({"node": node, "ranks": facts}, indent=2, default=str) + "\n")
+    write_text(
+        into / f"node-{node}.json", json.dumps(stamp({"node": node, "ranks": facts}), indent=2, default=str) + "\n"
+    )
     for target in targets:
         if target.last_lines:
             text = "\n".join(target.last_lines) + "\n"

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.atomic_files import write_json
+from zrun.core.release import stamp
 from zrun.core.storage import moves, reads
 from zrun.restart.script_saves.inventory import take_inventory
 
@@ -24,7 +25,7 @@ def guarding_against_partial_save(path: Path, scratch: Path, *, source: Path | N
     """Surround the move of a save from `source` to `path`, or without a source its deletion. Raises OSError."""
     scratch.mkdir(exist_ok=True)
     manifest = {"path": str(path), "source": str(source or ""), "sizes": _sizes_of(source or path)}
-    write_json(scratch / _MANIFEST, manifest)
+    write_json(scratch / _MANIFEST, stamp(manifest))
     try:
         yield
     except OSError:

@@ -8,6 +8,7 @@ from typing import Final
 from zrun.core import env
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
+from zrun.core.release import stamp, without_stamp
 from zrun.watch.rank.context import RankContext
 
 _TIMESTAMP: Final = re.compile(
@@ -69,7 +70,7 @@ class RunIds:
     def _write(self, runs_by_key: dict[str, list[str]]) -> None:
         self._written = runs_by_key
         make_folder(self._path.parent)
-        write_json(self._path, runs_by_key)
+        write_json(self._path, stamp(runs_by_key))
 
     def _read(self) -> dict[str, list[str]]:
-        return dict(json.loads(self._path.read_bytes())) if self._path.exists() else {}
+        return without_stamp(dict(json.loads(self._path.read_bytes()))) if self._path.exists() else {}

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder
+from zrun.core.release import stamp
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify.digests import Digest
 from zrun.restart.verify.optimizer_state import Sample
@@ -72,7 +73,7 @@ class References:
     def write(self, save: SaveId, reference: Reference) -> None:
         path = self._path(save, ".json")
         make_folder(path.parent)
-        atomic_files.write_bytes(path, json.dumps(asdict(reference)).encode(), durable=False)
+        atomic_files.write_bytes(path, json.dumps(stamp(asdict(reference))).encode(), durable=False)
         self._written.add(save)
 
     def read(self, save: SaveId) -> Reference | None:

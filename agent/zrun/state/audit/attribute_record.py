@@ -8,6 +8,7 @@ from pathlib import Path
 from zrun.core import env
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.watch.rank.context import current_rank
 
@@ -20,4 +21,4 @@ def write(restored: Sequence[str], not_restored: Mapping[str, str], unseen: Mapp
     record = {"attempt": current_rank().attempt, "restored": restored, "not_restored": not_restored, "unseen": unseen}
     with suppress(OSError):  # a full disk is reported by whatever needs it more
         make_folder(file.parent)
-        atomic_files.write_bytes(file, json.dumps(record).encode(), durable=False)
+        atomic_files.write_bytes(file, json.dumps(stamp(record)).encode(), durable=False)

@@ -13,6 +13,7 @@ from functools import partial
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import CheckpointError, StoreError
+from zrun.core.release import stamp
 from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, path_relative_to
@@ -53,7 +54,7 @@ class FencingToken:
 
     def text(self) -> bytes:
         content = {"resumed_from": self.resumed_from, "job": self.job, "attempt": self.attempt, "by": self.by}
-        return json.dumps(content).encode()
+        return json.dumps(stamp(content)).encode()
 
 
 def claim(directory: StoragePath, job: str, attempt: int, resumed_from: int) -> FencingToken:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from zrun.core.errors import CheckpointError
+from zrun.core.release import RELEASE
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
@@ -139,7 +140,7 @@ class DiskSaver:
                 cursor=progress.cursor,
                 fingerprint=identity.fingerprint,
                 finite_loss=identity.finite_loss,
-                versions={"torch": torch.__version__, "python": platform.python_version()},
+                versions={"zrun": RELEASE, "torch": torch.__version__, "python": platform.python_version()},
             )
 
             fencing.check_claim(self.directory, claim)

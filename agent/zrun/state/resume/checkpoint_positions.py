@@ -14,6 +14,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.private_files import make_folder, read_plain
 from zrun.core.host.storage_thread import StorageThread
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.state.marks import packing
@@ -36,7 +37,7 @@ def save(managed: ManagedTraining, step: int, position: dict[str, Any]) -> None:
     """Store this rank's position after the framework's `step`. While the storage is stalled, it is dropped."""
     if (path := _path(managed, step, current_rank().rank)) is not None and not _storage().stalled_s:
         with suppress(OSError, CheckpointError):
-            text = packing.pack({"ranks": current_rank().world_size, "position": position})
+            text = packing.pack(stamp({"ranks": current_rank().world_size, "position": position}))
             _storage().post(functools.partial(_write, path, text))
 
 

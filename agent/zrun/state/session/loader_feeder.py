@@ -20,6 +20,7 @@ from zrun.core.batches.batch_id import BatchId, ordinal_of
 from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.guard import CheckGuard
 from zrun.core.host import atomic_files
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.state.components import rng
 from zrun.state.components.progress import Progress
@@ -148,6 +149,6 @@ class LoaderFeeder(Feeder):
             return
         self._epochs_ended = epochs_ended
         try:
-            atomic_files.write_json(RunFolder(Path(run_dir)).data_order_file, self.loader.facts().to_dict())
+            atomic_files.write_json(RunFolder(Path(run_dir)).data_order_file, stamp(self.loader.facts().to_dict()))
         except OSError as error:  # not fatal: each checkpoint has the same information
             self._context.warn(f"cannot write data.json, which `zrun batches` needs: {error}")

@@ -13,6 +13,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.host.private_files import make_folder, read_plain, write_text
+from zrun.core.release import stamp, without_stamp
 from zrun.core.run_dir import RunFolder
 from zrun.restart.resume import settings
 from zrun.watch.rank.context import RankContext
@@ -33,11 +34,11 @@ def check(context: RankContext, built: Mapping[str, str], restored: Mapping[str,
     if restored is None:
         with suppress(OSError):
             make_folder(record.parent)
-            write_text(record, json.dumps(built))
+            write_text(record, json.dumps(stamp(built)))
         return
 
     try:
-        original = json.loads(read_plain(record))
+        original = without_stamp(json.loads(read_plain(record)))
     except (OSError, ValueError):  # the checkpoint comes from another run or an older release
         original = _before_schedule(restored)
     if changes := settings.differences(original, built):

@@ -12,6 +12,7 @@ import torch
 from zrun.core import env
 from zrun.core.host import atomic_files
 from zrun.core.lenient_json import read_json
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.state.components.imported import IMPORTED
 from zrun.state.components.progress import Progress
@@ -73,7 +74,7 @@ class RunSeed:
 
         if file is not None and seed != stored:
             try:
-                atomic_files.write_json(file, {"seed": seed})
+                atomic_files.write_json(file, stamp({"seed": seed}))
             except OSError as error:  # not fatal: each save has the seed too
                 self._context.warn(f"cannot write {file.name}, which `zrun batches --replay` needs: {error}")
         return int(seed)

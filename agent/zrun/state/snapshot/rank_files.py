@@ -22,6 +22,7 @@ import torch
 
 from zrun.core.errors import DamagedError
 from zrun.core.ipc.snapshots import SlotHeader
+from zrun.core.release import RELEASE
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import NewFile, read_blocks
@@ -219,7 +220,7 @@ def _manifest(snapshot: GatheredSnapshot, headers: list[SlotHeader], name: str) 
         name=name,
         values=snapshot.manifest.values | export,
         finite_loss=_is_finite(headers),
-        versions={"torch": torch.__version__, "python": platform.python_version()},
+        versions={"zrun": RELEASE, "torch": torch.__version__, "python": platform.python_version()},
     )
 
 

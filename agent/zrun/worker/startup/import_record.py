@@ -27,6 +27,7 @@ from zrun.core.hooks.patches import acquire
 from zrun.core.host import atomic_files
 from zrun.core.host.trust import read_own
 from zrun.core.ipc.rank_secrets import declared_secrets
+from zrun.core.release import stamp
 from zrun.core.strings.redact import Redactor
 from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
@@ -228,7 +229,7 @@ class ImportRecorder:
 
         final_variables = without_secrets(self._state.variables()) if self._done else None
         record = ImportRecord(imports, [*self._zrun_modules], final_variables)
-        atomic_files.write_bytes(self._path, json.dumps(asdict(record)).encode(), durable=False)
+        atomic_files.write_bytes(self._path, json.dumps(stamp(asdict(record))).encode(), durable=False)
 
 
 def _is_running(name: str) -> bool:

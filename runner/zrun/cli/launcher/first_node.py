@@ -22,6 +22,7 @@ from zrun.client.lookup import read_token, token_from_env
 from zrun.client.stored import read_state
 from zrun.core.errors import NotAllowedError, UnreachableError, UsageError, ZrunError
 from zrun.core.host import atomic_files
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.launch import node_access, runs
@@ -68,7 +69,7 @@ class FirstNodeJob:
         for folder in folders:
             if not is_shared(folder):
                 atomic_files.write_bytes(folder.token, self.token.encode())
-                atomic_files.write_json(folder.coordinator_address_file, {"address": self.address})
+                atomic_files.write_json(folder.coordinator_address_file, stamp({"address": self.address}))
 
     def is_live(self) -> bool:
         with suppress(ZrunError), Client(self.address, self.token) as client:

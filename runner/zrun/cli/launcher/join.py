@@ -27,6 +27,7 @@ from zrun.client.http import Client
 from zrun.core import env
 from zrun.core.errors import Exit, UnreachableError, ZrunError
 from zrun.core.host import atomic_files, private_files
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, exit_code_of
 from zrun.decisions.job.membership.placement import NPROC
@@ -213,4 +214,4 @@ def _note_state(folder: RunFolder, name: str, state: JobState, what: str) -> Non
     status = {"job": folder.job, "name": name, "state": state, "reason": f"{what}; the first node has the details"}
     with suppress(OSError):
         if not is_shared(folder):
-            atomic_files.write_json(folder.verdict_file, status)
+            atomic_files.write_json(folder.verdict_file, stamp(status))

@@ -11,6 +11,7 @@ from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.journal.log import DamagedRow, Journal
 from zrun.core.errors import Exit
+from zrun.core.release import stamp
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 
@@ -75,5 +76,5 @@ def _report(cluster: Cluster, job: JobRecord, event_number: int) -> None:
         "reason": reason,
         "exit_code": Exit.FAILED,
     }
-    cluster.file_writer.put(job.folder.root, job.folder.verdict_file, failed_verdict)
+    cluster.file_writer.put(job.folder.root, job.folder.verdict_file, stamp(failed_verdict))
     job.run_files.append_remark(event_number, "job isolated", error=reason)

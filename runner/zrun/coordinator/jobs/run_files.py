@@ -28,6 +28,7 @@ from zrun.coordinator.journal.log import Entry
 from zrun.core.deleted_saves import drop_deleted_paths
 from zrun.core.host.storage_thread import StorageStalledError, StorageThread
 from zrun.core.lenient_json import read_json
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.strings.formatting import current_timestamp
@@ -131,7 +132,7 @@ class RunFiles:
         verdict = self._redactor.value(self._verdict_view())
         if verdict != self._verdict_written:
             self._verdict_written = verdict
-            self._enqueue(self.folder.verdict_file, partial(self._without_deleted_saves, verdict))
+            self._enqueue(self.folder.verdict_file, partial(self._without_deleted_saves, stamp(verdict)))
 
     def _without_deleted_saves(self, verdict: dict[str, Any]) -> dict[str, Any]:
         """Check the paths in a final verdict. It runs on the writer thread, and keeps all if their storage stalls."""
@@ -174,7 +175,7 @@ class RunFiles:
 
     def _write_incident(self, incident: Incident) -> None:
         directory = self.folder.incident(incident.number)
-        self._enqueue_redacted(directory / "incident.json", self._incident_view(incident.number))
+        self._enqueue(directory / "incident.json", stamp(self._redactor.value(self._incident_view(incident.number))))
         for name, text in evidence_texts(incident, self.roll_calls.get(incident.number, "")).items():
             if text:
                 self._enqueue_redacted(directory / f"{name.replace('_', '-')}.txt", text)

@@ -20,6 +20,7 @@ from zrun.coordinator.jobs.writer import FileWriter
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import ROW, RankRow
 from zrun.core.ipc.time_account import Account, unpack_accounts
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.views.save_time import SaveTime
@@ -184,7 +185,7 @@ class Series:
         if self._is_file_outdated and (over or now - self._file_written_at >= SAVE_EVERY_S):
             self._file_written_at = now
             self._is_file_outdated = False
-            text = json.dumps(self.to_dict(), separators=(",", ":"))
+            text = json.dumps(stamp(self.to_dict()), separators=(",", ":"))
             self._file_writer.put(self._folder.root, self._folder.root / FILE, text)
 
     def to_dict(self) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from zrun.core.errors import CheckpointError, StoreError
 from zrun.core.host.atomic_files import json_bytes
+from zrun.core.release import stamp
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, read_outline
@@ -113,7 +114,7 @@ def overtaken_by(attempt: int, step: int, claimed: Mapping[int, int | None]) -> 
 def mark_damaged(folder: StoragePath, manifest: Manifest, reason: str) -> None:
     """Record a failed verification, so that `scan` reports the checkpoint as corrupt. Raises OSError."""
     identity = {"attempt": manifest.attempt, "saved_at": manifest.saved_at}
-    get_storage(folder).write(_marker_path(folder, manifest.step), json_bytes({**identity, "reason": reason}))
+    get_storage(folder).write(_marker_path(folder, manifest.step), json_bytes(stamp({**identity, "reason": reason})))
 
 
 def unmark_damaged(folder: StoragePath, step: int) -> None:

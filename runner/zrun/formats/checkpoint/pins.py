@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from zrun.core.host.atomic_files import json_bytes
+from zrun.core.release import stamp
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.directory import CONTROL, CheckpointInfo, folder_name
@@ -19,7 +20,7 @@ _PIN: Final = re.compile(r"step-(\d{6,})\.json")
 def pin(directory: StoragePath, checkpoint: CheckpointInfo, at: str) -> None:
     """Pin a checkpoint. `at` is an informational timestamp. Raises OSError."""
     job = checkpoint.manifest.job if checkpoint.manifest else None
-    content = json_bytes({"step": checkpoint.step, "job": job, "at": at})
+    content = json_bytes(stamp({"step": checkpoint.step, "job": job, "at": at}))
     get_storage(directory).write(_pin_path(directory, checkpoint.step), content)
 
 

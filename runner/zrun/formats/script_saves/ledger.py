@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host.private_files import open_append
+from zrun.core.release import stamp, without_stamp
 from zrun.core.storage import reads
 
 _NAME: Final = "saved-work.jsonl"
@@ -49,7 +50,9 @@ class Ledger:
         for listener in self.listeners:
             listener(entry)
 
-        self._unwritten.append(f"\n{json.dumps(entry)}".encode())  # the newline ends any truncated line before it
+        self._unwritten.append(
+            f"\n{json.dumps(stamp(entry))}".encode()
+        )  # the newline ends any truncated line before it
         while True:
             try:
                 line = self._unwritten.popleft()
@@ -85,7 +88,7 @@ class Ledger:
                 continue
             for line in (folder / _NAME).read_bytes().splitlines():
                 try:
-                    entries.append(json.loads(line))
+                    entries.append(without_stamp(json.loads(line)))
                 except ValueError:
                     continue  # truncated by a crash or a full disk
         return sorted(entries, key=lambda entry: entry["attempt"])

@@ -26,6 +26,7 @@ from typing import Final
 from zrun.core.compat import StrEnum
 from zrun.core.host import file_system, locks
 from zrun.core.host.private_files import make_folder
+from zrun.core.release import stamp, without_stamp
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 
@@ -114,7 +115,7 @@ class Originals:
         records = []
         for file in (self.folder / "records").glob("*.json"):
             with suppress(ValueError):  # a kill has cut it off, and so has come before the script's operation too
-                records.append(Original(**json.loads(file.read_bytes())))
+                records.append(Original(**without_stamp(json.loads(file.read_bytes()))))
         return sorted(records, key=lambda original: original.path)
 
     def count_files_left(self) -> int:
@@ -175,7 +176,7 @@ class Originals:
     def _add(self, original: Original) -> bool:
         try:
             with self._record_file(original).open("x") as file:
-                json.dump(asdict(original), file)
+                json.dump(stamp(asdict(original)), file)
         except FileExistsError:
             return False
         return True

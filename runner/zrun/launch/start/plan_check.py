@@ -15,6 +15,7 @@ import msgspec
 from zrun.client.lookup import read_json
 from zrun.core.errors import ZrunError
 from zrun.core.host import atomic_files
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
 from zrun.launch import planning
@@ -63,7 +64,7 @@ def _compute_warnings(spec: JobSpec, inputs: Plan, folder: RunFolder, *, here: b
 
     checkpoint_interval_s = planning.every_s(spec, context)
     plan = local_plan.compute_plan(local_plan.with_saved_links(inputs, origins), size, checkpoint_interval_s, origins)
-    atomic_files.write_json(folder.plan, {**plan, "asked": inputs_json})
+    atomic_files.write_json(folder.plan, stamp({**plan, "asked": inputs_json}))
 
     # Find the row of the strategy that the job uses: the one in its file, or else that of an earlier run.
     earlier = planning.earlier_run(context)

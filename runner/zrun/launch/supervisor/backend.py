@@ -14,6 +14,7 @@ from zrun.client.lookup import read_json
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files
 from zrun.core.interpreters import own_command
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 
 LOOPBACK: Final = "127.0.0.1"
@@ -78,7 +79,7 @@ def backend_path(folder: RunFolder) -> Path:
 
 def write(folder: RunFolder, backend: Backend) -> None:
     """Store the backend. Every launch rewrites it, because a run may resume somewhere else."""
-    atomic_files.write_json(backend_path(folder), asdict(backend))
+    atomic_files.write_json(backend_path(folder), stamp(asdict(backend)))
 
 
 def read(folder: RunFolder) -> Backend:

@@ -15,6 +15,7 @@ from zrun.core.host import atomic_files
 from zrun.core.host.file_system import is_network
 from zrun.core.interpreters import own_command
 from zrun.core.ipc.descriptors import Offer
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats.logs.process_log import format_for_display, read_tail
@@ -49,7 +50,7 @@ def request_resume(folder: RunFolder, options: dict[str, object]) -> None:
         # After an upgrade, the coordinator compares its replay with these (migrations/replay.py).
         before_resume = {key: verdict[key] for key in pending if key in verdict}
         atomic_files.write_json(folder.verdict_file, {"before_resume": before_resume, **verdict, **pending})
-    atomic_files.write_json(folder.resume_request, options)
+    atomic_files.write_json(folder.resume_request, stamp(options))
 
 
 def start_supervisor(folder: RunFolder, parent_run: RunFolder | None = None) -> StartedSupervisor:

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from zrun.client.stored import read_coordinator, read_state
 from zrun.core.host import atomic_files, deleted_files
 from zrun.core.host.procfs import read_start_time
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 from zrun.launch.supervisor import backend, crash_loop
@@ -310,6 +311,6 @@ class Supervision(ABC, Generic[C]):
         }
 
         try:
-            atomic_files.write_json(self.folder.supervisor_state, facts)
+            atomic_files.write_json(self.folder.supervisor_state, stamp(facts))
         except OSError as error:  # a full disk must not end the supervision
             self.log(f"cannot write {self.folder.supervisor_state}: {error}")

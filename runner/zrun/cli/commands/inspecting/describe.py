@@ -9,6 +9,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, read_json
+from zrun.core.release import without_stamp
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import CheckpointStatus
 
@@ -21,7 +22,7 @@ def describe(target: Target, as_json: bool) -> int:
     spec = read_json(target.folder.spec_json) if target.folder else {}
     folder = str(target.folder.root) if target.folder else None
     comparison = _compare_with_plan(target, status["measured"])
-    attributes = (read_json(target.folder.attributes_report_file) if target.folder else None) or None
+    attributes = (without_stamp(read_json(target.folder.attributes_report_file)) if target.folder else None) or None
 
     if as_json:
         details: dict[str, Any] = {"dir": folder, "plan": comparison, "attributes": attributes}

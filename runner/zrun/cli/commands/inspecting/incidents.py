@@ -8,6 +8,7 @@ from zrun.cli.output import console
 from zrun.cli.output.incident_text import format_cause, headline
 from zrun.client.lookup import find, find_training, read_json
 from zrun.core.errors import NotFoundError
+from zrun.core.release import without_stamp
 from zrun.decisions.views.account import itemize_cost, summarize_cost, without_cause
 from zrun.decisions.views.decoding import decode, decode_status
 from zrun.decisions.views.schema import IncidentSummary
@@ -44,7 +45,7 @@ def incidents(job: str | None, number: int | None, coordinator: str | None, as_j
     if record is None:
         raise NotFoundError(f"{target.job} has no incident {number}", f"number of incidents: {len(summaries)}")
     folder = target.folder.incident(number) if target.folder else None
-    with_evidence = {**record, **(read_json(folder / "incident.json") if folder else {})}
+    with_evidence = {**record, **(without_stamp(read_json(folder / "incident.json")) if folder else {})}
     if as_json:
         console.put_json(with_evidence)
         return 0
