@@ -9,6 +9,8 @@ from zrun.coordinator.embedded import read_spec
 from zrun.core.errors import SpecError, UsageError
 from zrun.core.release import RELEASE
 from zrun.core.run_dir import RunFolder
+from zrun.decisions.events import Command, Submitted
+from zrun.migrations.events import upgrade_event
 from zrun.migrations.job_yaml import read_job_text
 from zrun.migrations.spec import read_stored_spec, upgrade_posted_spec, upgrade_spec
 from zrun.spec.job import JobSpec, Torchrun, spec_from_dict, spec_to_dict
@@ -47,6 +49,13 @@ def test_every_stored_copy_is_converted_and_no_file_changes(tmp_path):
     )
     assert all(map(has_old_choices, copies))
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+def test_the_specs_in_a_journal_are_converted():
+    assert has_old_choices(upgrade_event(Submitted("old-000000", OLD, "/run"), "old-000000").spec)
+    resume = upgrade_event(Command("resume", "launch", options={"spec": OLD, "step": 5}), "old-000000")
+    assert has_old_choices(resume.options["spec"])
+    assert resume.options["step"] == 5
 
 
 def test_a_submission_that_was_never_resumed_stays_so(tmp_path):
