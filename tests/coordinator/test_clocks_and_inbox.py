@@ -19,6 +19,7 @@ from zrun.coordinator.nodes.orders import OUTBOX_FRAMES, Link, OrderBook
 from zrun.coordinator.quiet_nodes import IDLE_TIMEOUT_S
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
+from zrun.core.release import stamp
 from zrun.decisions.events import (
     AttemptStarted,
     CheckpointCommitted,
@@ -413,7 +414,7 @@ def test_a_verdict_that_could_not_be_written_is_written_as_soon_as_it_can(world:
     verdict.rmdir()
     one.sweep.run()
     one.file_writer.drain(5)
-    assert json.loads(verdict.read_text()) == json.loads(json.dumps(one.job.views.verdict()))
+    assert json.loads(verdict.read_text()) == json.loads(json.dumps(stamp(one.job.views.verdict())))
 
 
 def test_the_report_of_a_terminated_process_reaches_the_reason(world: Any) -> None:

@@ -16,6 +16,7 @@ from tests.core import written
 from zrun.cli.main import main
 from zrun.client import lookup
 from zrun.core.errors import UsageError, ZrunError
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs
@@ -25,7 +26,7 @@ from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.supervisor import start
 from zrun.launch.supervisor.files import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.spec.job import Checkpoint, JobSpec
+from zrun.spec.job import Checkpoint, JobSpec, spec_from_dict, spec_to_dict
 
 MakeRun = Callable[..., RunFolder]
 Captured = pytest.CaptureFixture[str]
@@ -149,7 +150,7 @@ def test_resuming_clears_the_finished_state(make_run: MakeRun) -> None:
     start.request_resume(folder, {"spec": {}})
     verdict = lookup.read_json(folder.verdict_file)
     assert (verdict["state"], verdict["exit_code"], verdict["attempts"]) == ("PENDING", None, [{"attempt": 1}])
-    assert lookup.read_json(folder.root / "resume.json") == {"spec": {}}
+    assert lookup.read_json(folder.root / "resume.json") == stamp({"spec": {}})
 
 
 def write_checkpoint(directory: Path, name: str, job: str = "") -> None:
@@ -304,10 +305,10 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
     folder = make_run("gpt2-0000aa", state=state)
     assert main(["resume", "gpt2", "--allow-changed", "lr", "--allow-changed", "data"]) == 0
     spec = lookup.read_json(folder.spec_json)
-    assert spec == {"name": "gpt2", "run": ["train.py"], "allow_changed": ["lr", "data"]}
-    assert lookup.read_json(folder.resume_request) == {"spec": spec} | (
-        {"relaunched": True} if state == "RUNNING" else {}
-    )
+    assert spec == spec_to_dict(JobSpec("gpt2", ["train.py"], allow_changed=["lr", "data"]))
+    request = lookup.read_json(folder.resume_request)
+    assert spec_to_dict(spec_from_dict(request.pop("spec"))) == spec
+    assert request == stamp({"relaunched": True} if state == "RUNNING" else {})
     folder.resume_request.unlink()
     assert main(["resume", "gpt2"]) == 0
     assert lookup.read_json(folder.spec_json) == spec
@@ -329,7 +330,7 @@ def test_resume_gives_up_the_old_nodes_only_if_slurm_ended_them(
     monkeypatch.setattr("zrun.launch.supervisor.slurm_job.describe", lambda _: {"JobState": old_state})
     assert main(["resume", "gpt2"]) == 0
     request = lookup.read_json(folder.resume_request)
-    assert request == {"relaunched": True} | ({"fenced": "Slurm"} if fenced else {})
+    assert request == stamp({"relaunched": True}) | ({"fenced": "Slurm"} if fenced else {})
     assert folder.slurm_job.read_text() == f"{job} {restarts} 3\n"
 
 
@@ -351,7 +352,7 @@ def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
     asked.unlink()
     folder.verdict_file.write_text('{"state": "RUNNING"}')
     assert main(["launch", str(job_file), "--", "--more"]) == 0
-    assert lookup.read_json(asked) == {"relaunched": True}, "nothing changed, and the run was not over"
+    assert lookup.read_json(asked) == stamp({"relaunched": True}), "nothing changed, and the run was not over"
 
 
 def test_a_remote_coordinator_receives_the_allowed_changes(

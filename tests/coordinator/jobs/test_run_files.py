@@ -4,6 +4,7 @@ import pytest
 
 from zrun.coordinator.jobs.run_files import RunFiles
 from zrun.coordinator.jobs.writer import FileWriter
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import Redactor
 
@@ -30,7 +31,7 @@ def test_the_file_ends_with_the_newest_contents(tmp_path, states):
         files.write_verdict()
 
     files.retry_failed_writes()
-    assert writer.contents == {"state": states[-1]}
+    assert writer.contents == stamp({"state": states[-1]})
 
 
 @pytest.mark.parametrize("is_embedded", [True, False])
@@ -45,4 +46,4 @@ def test_a_final_verdict_names_no_save_that_is_known_to_be_deleted(tmp_path, is_
     files = RunFiles(folder, writer, Redactor({}), None, lambda: verdict)
     files.write_verdict()
     writer.close()
-    assert files.read_verdict() == verdict | {"script_checkpoint": None if is_embedded else deleted}
+    assert files.read_verdict() == stamp(verdict) | {"script_checkpoint": None if is_embedded else deleted}
