@@ -25,7 +25,6 @@ from zrun.core.run_dir import RunFolder
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.views.save_time import SaveTime
 from zrun.decisions.views.schema import LossStatus
-from zrun.formats.metrics.losses import loss_priority
 from zrun.formats.metrics.points import MAX_CHARTS, Points, Summary
 from zrun.migrations.series import upgrade_series
 from zrun.wire.metrics import ChartData, LastLoss
