@@ -7,7 +7,7 @@ from zrun.core.lenient_json import parse_objects
 from zrun.core.release import is_stamped
 
 EXEMPT = (
-    # The event CoordinatorStarted names the release of their attempt.
+    # The journal's event CoordinatorStarted names the release of their attempt.
     "events.jsonl",
     "logs/*",
     "metrics/*",
