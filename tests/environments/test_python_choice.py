@@ -64,7 +64,6 @@ def test_in_the_training_environment_zrun_uses_its_own_python(own):
     assert python_for("train.py") == str(own / "python")
     assert training_folders() == [str(own)]
     assert "-E" not in own_command("zrun.cli.main")
-    assert "active_python" not in spec_to_dict(JOB), "older releases refuse unknown fields"
 
 
 def test_apart_the_ranks_get_the_python_on_the_path(own, train):

@@ -260,7 +260,7 @@ def test_the_error_of_an_outage_outranks_the_lost_peer_that_it_resembles():
     assert (incident.fault, incident.verdict.rank) == (FaultClass.OUTAGE, 1)
 
 
-def test_older_releases_can_read_a_job_that_leaves_the_field_alone():
-    assert "outage_wait_s" not in spec_to_dict(spec_of())["restart"]
+def test_a_stored_job_has_its_wait_even_at_the_default():
+    assert spec_to_dict(spec_of())["restart"]["outage_wait_s"] == 1800
     changed = spec_of(restart=Restart(outage_wait_s=60.0))
     assert spec_from_dict(spec_to_dict(changed)).restart == changed.restart

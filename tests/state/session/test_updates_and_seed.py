@@ -9,6 +9,7 @@ import pytest
 import torch.distributed as dist
 from tests.support.state.scripts import Run, loop
 
+from zrun.core.release import stamp
 from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.formats.checkpoint.directory import scan
 from zrun.state.components import verified_state
@@ -134,7 +135,7 @@ def test_a_run_keeps_a_seed_from_the_clock(run, tmp_path, save, rng):
         (tmp_path / "seed.json").unlink()
     assert run.attempt(seeded(2), rng=rng) == []
     assert run.seen[-60:] == draws(tmp_path / "undisturbed", seeded(1), rng)
-    assert json.loads((tmp_path / "seed.json").read_text()) == {"seed": 1}
+    assert json.loads((tmp_path / "seed.json").read_text()) == stamp({"seed": 1})
 
 
 def test_an_unseeded_script_gets_0_without_the_launcher_too():
