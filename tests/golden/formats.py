@@ -1,4 +1,4 @@
-"""Samples of every serialized message, with a distinct value in each field."""
+"""Samples of every journal event, with a distinct value in each field."""
 
 import itertools
 from typing import get_args
@@ -7,15 +7,6 @@ import msgspec
 from msgspec import inspect
 
 from zrun.decisions.events import Event
-from zrun.wire import frames
-from zrun.wire.order import Down
-from zrun.wire.report import Up
-
-CODECS = {
-    "event": (Event, msgspec.msgpack.encode, msgspec.msgpack.Decoder(Event).decode),
-    "up": (Up, frames.encode, frames.decode_up),
-    "down": (Down, frames.encode, frames.decode_down),
-}
 
 
 def as_json(value):
@@ -28,9 +19,8 @@ def samples(union):
 
 def record():
     return [
-        {"codec": name, "value": as_json(message), "hex": encode(message).hex()}
-        for name, (union, encode, _) in CODECS.items()
-        for message in samples(union)
+        {"codec": "event", "value": as_json(event), "hex": msgspec.msgpack.encode(event).hex()}
+        for event in samples(Event)
     ]
 
 
