@@ -12,11 +12,12 @@ import pytest
 
 from zrun.coordinator.journal.log import Entry, Journal, JournalError, Listener
 from zrun.coordinator.journal.store import FORMAT, SqliteStore
+from zrun.core.release import stamp
 from zrun.decisions.events import Command, NodeHeard, ProgressVerified, RankEnded, Submitted
 from zrun.wire.report import Doing
 
 EVENTS = [
-    Submitted("a-1234", {"name": "a", "run": ["x.py"]}, "/runs/a-1234"),
+    Submitted("a-1234", stamp({"name": "a", "run": ["x.py"]}), "/runs/a-1234"),
     NodeHeard("n1", "b1", Doing.RUNNING, 1, 1, leaving_in_s=1.5),
     RankEnded("n1", 1, [{"rank": 0, "kind": "raised", "code": "raised", "at": 1.25}]),
     ProgressVerified(1, 7),
