@@ -224,6 +224,19 @@ def test_an_equal_second_training_does_not_continue_the_first(new_folder):
     assert folder.epochs == "train 1, train 2, train 2, train-2 1, train-2 2"
 
 
+def test_a_fold_does_not_continue_an_equal_one_after_a_finished_fold_is_skipped(new_folder):
+    folder = new_folder("job")
+    words = folder.write_script(
+        "from pathlib import Path",
+        "for done in (Path(f'done-{fold}') for fold in range(3) if not Path(f'done-{fold}').exists()):",
+        f'    YOLO("../tiny.pt").train(**SETTINGS | {{"epochs": 2}}, **{ONE})',
+        "    done.touch()",
+    )
+    assert folder.run(ZRUN, *words, faults=[("kill", "train-2 2")]) == 0
+    assert folder.epochs == "train 1, train 2, train-2 1, train-2 2, train-3 1, train-3 2, train-4 1, train-4 2"
+    assert "several equal calls" in folder.console
+
+
 def test_a_model_that_the_script_has_changed_stays_changed(new_folder):
     folder = new_folder("job")
     words = folder.write_script(

@@ -104,7 +104,8 @@ def test_an_ultralytics_training_has_its_key(tmp_path, monkeypatch):
     Path("data.yaml").write_text("nc: 2\n")
     arguments = {"model": "/project/train/weights/best.pt", "data": "data.yaml", "epochs": 3}
     trainer_class = type("DetectionTrainer", (), {})
-    assert ultralytics_calls.describe_call(trainer_class, arguments, [[Path("/project/train")]]) == "65dc4a1df376266a"
+    folders = [Path("/project/train")]
+    assert ultralytics_calls.describe_call(trainer_class, arguments, {"0": folders}) == "65dc4a1df376266a"
 
 
 def test_an_ultralytics_training_has_its_saves():
@@ -120,7 +121,13 @@ def test_an_ultralytics_training_has_its_saves():
     call = ultralytics_calls.Call(
         last, None, digest=saved, is_saved_final=True, is_saving_final=True, has_returned=True
     )
-    assert ultralytics_calls.replay_calls(entries) == {key: call}
+    assert ultralytics_calls.replay_calls(entries) == {"65dc4a1df376266a": call}
+
+
+@pytest.mark.parametrize("fields", [{"key": "65dc4a1df376266a-2"}, {"key": "65dc4a1df376266a", "has_twin": True}])
+def test_an_ultralytics_training_has_its_twin(fields):
+    began = entry("ultralytics-began", last="/project/train2/weights/last.pt", found=None, **fields)
+    assert ultralytics_calls.replay_calls([began])["65dc4a1df376266a"].has_twin
 
 
 def test_the_batches_of_an_evaluation_belong_to_no_step(tmp_path):

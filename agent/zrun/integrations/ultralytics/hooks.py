@@ -3,7 +3,6 @@
 import shlex
 import sys
 import weakref
-from collections import Counter
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -47,6 +46,8 @@ def install(patches: Patches, rank: RankContext) -> None:
 @dataclass(slots=True)
 class _Training:
     key: str
+    has_twin: bool
+    """This process has made an equal call before."""
     resumed_by_zrun: Call | None = None
     is_recorded: bool = False
 
@@ -59,9 +60,9 @@ class _Trainings:
         self._tracker = tracker
         self._earlier_calls = replay_calls(tracker.entries)
         self._by_trainer: weakref.WeakKeyDictionary[Any, _Training] = weakref.WeakKeyDictionary()
-        self._call_counts: Counter[str] = Counter()
-        self._folders: list[tuple[Path, ...]] = []
-        """For each training that this process has begun, its folders in all attempts."""
+        self._seen_keys: set[str] = set()
+        self._folders: dict[str, list[Path]] = {}
+        """For the key of each training that this process has begun, its folders in all attempts."""
         self._guard = RestoreGuard("the resume of Ultralytics", rank.warn)
         self._guard.is_restoring = bool(self._earlier_calls)  # an error must not make the training start over
 
@@ -75,8 +76,11 @@ class _Trainings:
         if hooks.current() is not None and not self._guard.disabled:
             with self._guard, self._tracker.paused():
                 key = self._identify(trainer)
-                call = self._choose(key, is_told_to_resume=bool(trainer.args.resume))
-                self._by_trainer[trainer] = _Training(key, call)
+                has_twin = key in self._seen_keys
+                self._seen_keys.add(key)
+                if not has_twin:
+                    call = self._choose(key, is_told_to_resume=bool(trainer.args.resume))
+                self._by_trainer[trainer] = _Training(key, has_twin, call)
         if call is None:
             return original(trainer, overrides, *args, **kwargs)
 
@@ -87,10 +91,13 @@ class _Trainings:
         return result
 
     def _identify(self, trainer: Any) -> str:
-        """Return the call's key. Of several equal calls, a restart's second one continues the earlier second one."""
-        description = env.get(env.TRAINING_KEY) or describe_call(type(trainer), vars(trainer.args), self._folders)
-        self._call_counts[description] += 1
-        return f"{description}-{self._call_counts[description]}"
+        """Return the call's key. It does not depend on the order of the calls, since a restart may skip some."""
+        if key := env.get(env.TRAINING_KEY):
+            return key
+        describe = partial(describe_call, type(trainer), vars(trainer.args))
+        # In the keys of release 0.10.0, a number stands for an earlier training.
+        old_key = describe({str(number): folders for number, folders in enumerate(self._folders.values())})
+        return old_key if old_key in self._earlier_calls else describe(self._folders)
 
     def _choose(self, key: str, *, is_told_to_resume: bool) -> Call | None:
         """Return the call to continue. Otherwise say why the training begins again, or end a restart that is futile."""
@@ -103,9 +110,13 @@ class _Trainings:
             return None
 
         progress = self._judge(call)
-        if progress is Progress.RESUMABLE:
+        if progress is Progress.RESUMABLE and not call.has_twin:
             return call
-        if progress is Progress.FINISHED:
+        if progress is Progress.RESUMABLE:
+            if not is_told_to_resume:
+                advice = "The script has made several equal calls of `train`, so give each a `name` of its own."
+                self._report_start_over(call, f"{advice} To continue by hand, run `{_resume_command(call.last)}`.")
+        elif progress is Progress.FINISHED:
             self._repeat_or_end(call)
         elif progress is Progress.CUT_OFF:
             self._advise_on_best(call)
@@ -142,8 +153,8 @@ class _Trainings:
             )
             end_job(self._rank, TRAINING_REPEATED, what, hint)
 
-        advice = f"Ultralytics cannot skip the finished training in {call.folder}, so that runs again."
-        if interrupted is not None and progress is Progress.RESUMABLE:
+        advice = f"This call equals that of the finished training in {call.folder}, and trains from the first epoch."
+        if interrupted is not None and progress is Progress.RESUMABLE and not interrupted.has_twin:
             advice += f" The one in {interrupted.folder} resumes when the script reaches it."
         self._report_start_over(call, advice)
 
@@ -182,7 +193,8 @@ class _Trainings:
         rank = self._rank
         last = Path(trainer.last)
         earlier_call = self._earlier_calls.get(training.key)
-        self._folders.append((Path(trainer.save_dir), *(earlier_call.all_folders if earlier_call else ())))
+        folders = self._folders.setdefault(training.key, list(earlier_call.all_folders if earlier_call else ()))
+        folders.append(Path(trainer.save_dir))
         training.is_recorded = rank.rank == 0
         training_of(rank).protection_reporter.is_library_loop = True
         handover = self._tracker.handover
@@ -192,7 +204,9 @@ class _Trainings:
             old_digest = (
                 digest.take_digest(last, self._tracker.paused) if training.is_recorded and last.exists() else None
             )
-            self._record(training, ultralytics_calls.BEGAN, last=str(last), found=old_digest)
+            self._record(
+                training, ultralytics_calls.BEGAN, last=str(last), found=old_digest, has_twin=training.has_twin
+            )
         elif rank.rank == 0:
             rank.say(f"resuming Ultralytics from {last}")
 

@@ -3,16 +3,17 @@
 Rank 0 appends these events, each with the training's `key`:
 
     ultralytics-began       it will save to `last`. `found` is the digest of the file that was there, if any.
+                            `has_twin` says that the process has made an equal call before.
     ultralytics-saving      it is about to overwrite that file. `is_final` says that no epoch will follow.
     ultralytics-saved       it has done so, and the file has this `digest`
     ultralytics-returned    its final validation is over
 
-A training that zrun resumes has no second `began`.
+A training that zrun resumes has no second `began`. Release 0.10.0 numbered equal calls in their keys, as in `KEY-2`.
 """
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -42,6 +43,8 @@ class Call:
     """A later save has begun, and may or may not have replaced the file."""
     is_saving_final: bool = False
     has_returned: bool = False
+    has_twin: bool = False
+    """The job has made several calls with this key, so nothing tells which of them a restart is making."""
 
     @property
     def folder(self) -> Path:
@@ -63,9 +66,11 @@ def replay_calls(entries: Iterable[Entry]) -> dict[str, Call]:
         event = entry["event"]
         if event not in (BEGAN, SAVING, SAVED, RETURNED):
             continue
-        call = calls.pop(entry["key"], None)
+        key, _, number = entry["key"].partition("-")
+        call = calls.pop(key, None)
         if event == BEGAN:
-            call = Call(Path(entry["last"]), entry["found"], () if call is None else call.all_folders)
+            has_twin = entry.get("has_twin") or number not in ("", "1") or (call is not None and call.has_twin)
+            call = Call(Path(entry["last"]), entry["found"], call.all_folders if call else (), has_twin=has_twin)
         elif call is None:  # a full disk has cut off the first entry
             continue
         elif event == SAVING:
@@ -74,7 +79,7 @@ def replay_calls(entries: Iterable[Entry]) -> dict[str, Call]:
             call = replace(call, digest=entry["digest"], is_saved_final=call.is_saving_final, is_saving=False)
         else:
             call = replace(call, has_returned=True)
-        calls[entry["key"]] = call
+        calls[key] = call
     return calls
 
 
@@ -85,23 +90,23 @@ def read_calls(run: RunFolder, description: str) -> list[Call]:
         entries = Ledger(run.node(""), attempt=0, rank=0).read()
     except PermissionError:
         return []
-    return [call for key, call in replay_calls(entries).items() if key.startswith(description)]
+    return [call for key, call in replay_calls(entries).items() if key == description]
 
 
 def describe_call(
-    trainer_class: type, arguments: Mapping[str, Any], earlier_folders: Sequence[Iterable[Path]] = ()
+    trainer_class: type, arguments: Mapping[str, Any], earlier_folders: Mapping[str, Iterable[Path]] | None = None
 ) -> str:
     """Return a digest of what a trainer was asked to do. Raises OSError.
 
     The dataset's description counts with its content, because a script may rewrite it for each fold.
 
-    `earlier_folders` has all folders of each of the script's earlier trainings, which a restart repeats in new ones. A
-    second stage that starts from the first one's `best.pt` is the same call, whichever of those folders it names.
+    `earlier_folders` has, by their keys, all folders of the script's earlier trainings, which a restart repeats in new
+    ones. A second stage that starts from the first one's `best.pt` is the same call, whichever of those it names.
     """
     text = json.dumps([trainer_class.__qualname__, dict(arguments)], sort_keys=True, default=str)
-    for number, folders in enumerate(earlier_folders):
+    for key, folders in (earlier_folders or {}).items():
         for folder in folders:
-            text = text.replace(json.dumps(f"{folder}/")[:-1], f'"<training {number}>/')
+            text = text.replace(json.dumps(f"{folder}/")[:-1], f'"<training {key}>/')
     digest = hashlib.sha256(text.encode())
 
     data = Path(str(arguments.get("data")))
