@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 def install(rank: "RankContext") -> None:
     """Take part in the script's start and end. The hook table installs the rest."""
-    from zrun.restart import sources
+    from zrun.restart import named_files, sources
     from zrun.restart.script_saves import hooks, restart_args, room
     from zrun.watch.process.import_hooks import when_imported
     from zrun.watch.script_hooks import script_hooks_of
@@ -44,6 +44,7 @@ def install(rank: "RankContext") -> None:
         # After the instrumentation of torch, because a fault is injected by the step's number.
         script.start_callbacks.append(lambda _: when_imported("torch", partial(_arm_drill, rank)))
     script.start_callbacks.append(partial(sources.watch, rank))
+    script.start_callbacks.append(named_files.watch)
     script.workers_have_stepped = hooks.workers_have_stepped
     script.replace_error = hooks.refusal  # for a restarted script that declines to train
     script.error_callbacks.append(room.make_room)  # frees zrun's disk space if the script has run out of it

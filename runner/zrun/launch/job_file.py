@@ -36,6 +36,7 @@ from zrun.launch.choice.records import LaunchRequest, Relation, RunChoice, is_un
 from zrun.launch.job_changes import list_changes
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.past_runs import StoredRun
+from zrun.launch.repeats import replaced_data
 from zrun.launch.repeats.additions import AdditionChanges
 from zrun.launch.repeats.used_files import UsedFiles
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -75,7 +76,15 @@ class JobFile:
         return LaunchRequest(self.spec.name, str(self.runs_dir), fresh=self.fresh, resume=self.resume, slurm=self.slurm)
 
     def choose(self) -> RunChoice:
-        """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if that run is live."""
+        """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if that run is live.
+
+        It also does if the run's data has been replaced, and the user must decide whether to continue.
+        """
+        choice = self._choose()
+        is_by_slurm = choice.is_submitted or (self.slurm is not None and self.slurm.requeue_count > 0)
+        return replaced_data.check(choice, self.spec, must_resume=self.resume is not None or is_by_slurm)
+
+    def _choose(self) -> RunChoice:
         # Inside a Slurm job that zrun has submitted, the submission has chosen the run already.
         if self.slurm is not None and (folder := slurm_runs.find_submitted(self.runs_dir)):
             record = slurm_record.read(folder)
@@ -113,6 +122,7 @@ class JobFile:
         # An allocation leaves the submission's record alone, because the next submission is compared with that.
         if not is_submitted:
             self.additions.write(folder)
+        replaced_data.record(folder, self.spec)
         if self.source is not None:
             slurm_runs.keep_job_file(folder, *self.source)
         if is_new and not self.fresh and not self.spec.observe:

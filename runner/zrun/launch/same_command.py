@@ -40,6 +40,7 @@ from zrun.launch.choice.records import MOST_NAMED, LaunchRequest, Match, PastRun
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.job_changes import list_changes
 from zrun.launch.past_runs import StoredRun
+from zrun.launch.repeats import replaced_data
 from zrun.launch.repeats.deleted_outputs import find_deleted_outputs
 from zrun.launch.repeats.liveness import has_processes
 from zrun.launch.start import adoption
@@ -89,7 +90,17 @@ class Command:
         return Invocation.of(self.spec, env.snapshot(), time.time())
 
     def choose(self) -> RunChoice:
-        """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if the named run is live."""
+        """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if the named run is live.
+
+        It also does if the run's data has been replaced, and the user must decide whether to continue.
+        """
+        is_requeue = self.slurm is not None and self.slurm.requeue_count > 0
+        written = self.invocation.written_files(Path(self.spec.workdir))
+        return replaced_data.check(
+            self._choose(), self.spec, must_resume=self.resume is not None or is_requeue, written=written
+        )
+
+    def _choose(self) -> RunChoice:
         earlier = self._runs()
         is_requested_run_gone = self.resume and all(run.job != self.resume for run in earlier)
         if is_requested_run_gone and (recreated := self._recreate_lost_run(self.resume or "")):
@@ -149,6 +160,7 @@ class Command:
         mark_twins(twins)
         record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
         record.write(folder.root)
+        replaced_data.record(folder, self.spec)
 
         # A copy beside the checkpoints outlives the run directory.
         if (directory := self._checkpoint_dir(folder.job)) is not None:

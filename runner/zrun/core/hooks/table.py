@@ -216,6 +216,14 @@ _PYTHON: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "named-files",
+        modules=("os",),
+        installer="restart.named_files:install",
+        without="data that is replaced while the job runs goes unnoticed when the command is repeated",
+        hooks=_hooks("open os.rename", "Records the use of the files that the command names", Kind.AUDIT),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "set-up-files",
         modules=("os",),
         installer="restart.set_up_files.hooks:install",

@@ -1,6 +1,8 @@
 """Determines a directory's file system type, whether that is a network file system, and its free space."""
 
 import contextlib
+import hashlib
+import os
 import shutil
 from pathlib import Path
 from typing import Final
@@ -64,6 +66,15 @@ def kind_of(folder: Path) -> str:
 def is_network(folder: Path) -> bool:
     kind = kind_of(folder)
     return bool(kind) and kind not in LOCAL
+
+
+def identify_container(proc: Path = PROC) -> str:
+    """Return a digest of the container's root file system, which a replacement has anew. It is "" outside of one."""
+    if not ends_with_container(Path("/"), proc):
+        return ""
+    mounts = (line.split() for line in read_or_empty(proc / "self/mountinfo").splitlines())
+    root = [fields[3:] for fields in mounts if fields[4] == "/"]
+    return hashlib.sha256(ascii([os.uname().nodename, root]).encode()).hexdigest()[:16]
 
 
 def ends_with_container(folder: Path, proc: Path = PROC) -> bool:

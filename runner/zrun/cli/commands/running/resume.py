@@ -39,6 +39,7 @@ from zrun.decisions.views.decoding import decode, decode_status
 from zrun.launch import command_record, holders, launch_environment, moved_runs, runs, slurm_runs
 from zrun.launch.choice.resuming import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
+from zrun.launch.repeats import replaced_data
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options
 from zrun.launch.start.access_token import place_token
@@ -230,6 +231,7 @@ def _prepare_here(
             console.say(f"zrun: warning: {warning}")
         runs.move_to_slurm_job(folder)
         slurm_runs.begin(folder)
+        replaced_data.record(folder, spec)
         write_backend(folder, backend)
         # It is always rewritten, because its mtime determines the newest run.
         atomic_files.write_json(folder.spec_json, spec_to_dict(spec))

@@ -1,0 +1,158 @@
+"""A repeated command asks before it continues a run on other data. No job starts."""
+
+import json
+import os
+import shutil
+
+import pytest
+from msgspec.structs import replace
+
+from zrun.core import env
+from zrun.core.errors import UsageError
+from zrun.formats.script_saves.file_types import Kind
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.launch import runs
+from zrun.launch.job_file import JobFile
+from zrun.launch.repeats import replaced_data
+from zrun.launch.same_command import Command
+from zrun.launch.supervisor import slurm_job
+from zrun.launch.supervisor.slurm_job import SlurmJob
+from zrun.restart import named_files
+from zrun.spec.job import JobSpec, spec_to_dict
+
+SIZE = 3 << 20
+
+
+class Project:
+    def __init__(self, root, monkeypatch):
+        self.runs = root / "runs"
+        self.runs.mkdir()
+        self.data = root / "data.bin"
+        self.data.write_bytes(b"a" * SIZE)
+        os.utime(self.data, (1, 1))
+        self.spec = JobSpec("train", ["train.py", "--data=data.bin"], workdir=str(root))
+        self._monkeypatch = monkeypatch
+
+    def launch(self, kind=Command, *, opens=os.O_RDONLY, meanwhile=lambda: None, **options):
+        """Return the choice. Its job `opens` the file with these flags, and is preempted."""
+        origin = kind(self.runs, self.spec, **options)
+        choice = origin.choose()
+        self.folder = folder = choice.folder or runs.make_folder(self.runs, "train")
+        runs.write_job(folder, spec_to_dict(self.spec), "", origin.slurm)
+        origin.record(folder, **({} if kind is Command else {"is_new": choice.folder is None}))
+        with self._monkeypatch.context() as rank:
+            rank.setenv(env.RUN_DIR, str(folder.root))
+            rank.setattr(named_files, "_awaited", {})
+            named_files.watch(self.spec.run)
+            meanwhile()
+            if opens is not None:
+                named_files._note_use("open", ("./data.bin", None, opens))
+        folder.verdict_file.write_text(json.dumps({"state": "PREEMPTED", "script_checkpoint": {"step": 1}}))
+        return choice
+
+    def rewrite(self, content=b"b" * SIZE):
+        self.data.write_bytes(content)
+        os.utime(self.data, (1, 4e9))
+
+    def resumes_silently(self, **options):
+        first = self.folder
+        choice = self.launch(**options)
+        return (choice.folder, choice.warning) == (first, "")
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(slurm_job, "describe", lambda *_, **__: {})
+    return Project(tmp_path, monkeypatch)
+
+
+def test_a_copy_with_a_new_time_is_no_change(project):
+    project.launch()
+    shutil.copyfile(project.data, "copy")
+    shutil.move("copy", project.data)
+    assert project.resumes_silently()
+
+
+def test_a_file_that_the_job_writes_is_no_data(project):
+    project.launch(opens=os.O_RDWR)
+    project.rewrite()
+    assert project.resumes_silently()
+
+
+def test_a_checkpoint_that_the_job_has_read_and_saved_is_no_data(project):
+    project.launch()
+    project.rewrite()
+    project.folder.node("a").mkdir()
+    Ledger(project.folder.node("a"), 1, 0).append("written", path=str(project.data), kind=Kind.STATE, setup=False)
+    assert project.resumes_silently()
+
+
+@pytest.mark.parametrize("opens", [None, os.O_RDONLY], ids=["a database", "a download"])
+def test_a_file_that_the_job_has_written_unseen_is_no_change(project, opens):
+    project.launch(opens=opens, meanwhile=lambda: project.data.write_bytes(b"b"))
+    assert project.resumes_silently()
+
+
+def test_a_table_to_which_other_jobs_append_is_no_data(project):
+    project.launch(opens=None)
+    project.rewrite(b"a" * SIZE + b"row")
+    assert project.resumes_silently()
+
+
+def test_a_file_that_the_command_has_just_written_is_no_change(project):
+    project.launch()
+    project.rewrite()
+    choice = replaced_data.RunChoice(project.folder, "")
+    assert replaced_data.check(choice, project.spec, must_resume=False, written=[project.data]) == choice
+
+
+def test_a_run_without_the_record_resumes_as_before(project):
+    project.launch()
+    shutil.rmtree(project.folder.resume_audit_dir)
+    project.rewrite()
+    assert project.resumes_silently()
+
+
+@pytest.mark.parametrize("options", [{}, {"named": True}, {"kind": JobFile}], ids=["command", "name", "job file"])
+@pytest.mark.parametrize("opens", [os.O_RDONLY, None], ids=["Python", "native code"])
+@pytest.mark.parametrize("content", [b"a" * (SIZE - 1) + b"b", b"a"], ids=["content", "size"])
+def test_replaced_data_needs_a_decision_once(project, options, opens, content):
+    project.launch(opens=opens, **options)
+    project.rewrite(content)
+    with pytest.raises(UsageError, match=r"data\.bin changed") as error:
+        project.launch(**options)
+    assert "--resume" in error.value.hint
+    assert "--fresh" in error.value.hint
+    assert "new content" in project.launch(resume="", **options).warning
+    assert project.resumes_silently(**options)
+
+
+def test_data_that_was_replaced_before_the_job_was_cancelled_counts_too(project):
+    project.launch()
+    project.data.write_bytes(b"b")
+    os.utime(project.data, (1, 1))
+    with pytest.raises(UsageError):
+        project.launch()
+    assert project.launch(fresh=True).folder is None
+
+
+@pytest.mark.parametrize("kind", [Command, JobFile])
+def test_a_requeue_only_warns(project, kind):
+    project.launch(kind, slurm=SlurmJob("7", 0, ""))
+    project.rewrite()
+    assert "data.bin changed" in project.launch(kind, slurm=SlurmJob("7", 1, "")).warning
+
+
+def test_a_replacement_container_only_warns(project, monkeypatch):
+    project.launch()
+    project.rewrite()
+    monkeypatch.setattr(replaced_data, "identify_container", lambda: "another")
+    assert "data.bin changed" in project.launch().warning
+
+
+def test_an_accepted_edit_of_a_settings_file_resumes(project):
+    project.launch()
+    project.rewrite()
+    project.spec = replace(project.spec, allow_changed=["code"])
+    assert project.launch().folder is not None
