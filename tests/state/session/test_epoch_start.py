@@ -115,6 +115,21 @@ def test_a_set_epoch_that_steps_calls_draws_the_same_and_shifts_no_later_number(
     assert resume(tmp_path / "resumed", function, CRASHES) == resume(tmp_path / "undisturbed", function, [])
 
 
+@pytest.mark.parametrize("other_use", [None, "shuffle", "set_epoch"])
+def test_steps_continues_a_passed_generator(tmp_path, other_use):
+    def function(seen, crash_after):
+        seed()
+        own = torch.Generator().manual_seed(5)
+        data = Drawn()
+        if other_use == "set_epoch":
+            data.set_epoch = lambda _: setattr(data, "offset", torch.rand((), generator=own).item())
+        with Session(data=shuffled(data, generator=own if other_use == "shuffle" else None), own=own) as run:
+            noisy = (batch + torch.rand((), generator=own) for batch in run.steps(12))
+            take_steps(run, noisy, seen, crash_after)
+
+    assert resume(tmp_path / "resumed", function, CRASHES) == resume(tmp_path / "undisturbed", function, [])
+
+
 def test_a_save_of_an_earlier_release_draws_from_its_own_generators_and_goes_on_as_before(tmp_path):
     expected = train(shuffled, [], session=False)
     seen = []

@@ -358,11 +358,14 @@ class DataLoaderFeeder(Feeder):
             return
         self._begun_epoch = self.epoch
         restored = rng.capture() if self.batch_index else None
+        passed = [(generator, generator.get_state()) for generator in self.generators.passed_generators.values()]
         is_repeated = self.generators.begin_epoch(self.epoch, is_resumed=restored is not None)
         self.begin_epoch(self.epoch)
         self._data.set_epoch(self.epoch)
         if is_repeated and restored is not None:
             rng.apply(restored)
+            for generator, state in passed:
+                generator.set_state(state)
 
     def after_step(self, step: int) -> None:
         if not self.has_next(self.epoch):
