@@ -39,10 +39,12 @@ from zrun.decisions.events import (
 )
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.state import Job
-from zrun.spec.job import JobSpec, Restart, spec_to_dict
+from zrun.spec.job import Data, JobSpec, Restart, spec_to_dict
 from zrun.wire.report import Doing
 
 JOB = JobId("gpt2-7f3a91")
+_DATA = Data(max_quarantined=10)
+"""These jobs may leave out data. job/test_data_limit.py tests the default, which leaves out none."""
 
 
 @dataclass(frozen=True)
@@ -120,7 +122,7 @@ class Playbook:
         self.journal: list[tuple[int, float, Event, list[Action]]] = []
         self._open: list[Action] = []
         self._script: list[str] = []
-        self.spec = spec or JobSpec(name="gpt2", run=["train.py"], nproc_per_node=2)
+        self.spec = spec or JobSpec(name="gpt2", run=["train.py"], nproc_per_node=2, data=_DATA)
 
     @property
     def job(self) -> Job:
@@ -291,5 +293,6 @@ def goes_on(play: Playbook, attempt: int, resumed: int = 0) -> Playbook:
 
 
 def spec_of(nodes: int = 1, lease_s: float = 3.0, **more: Any) -> JobSpec:
+    more.setdefault("data", _DATA)
     more["restart"] = structs.replace(more.get("restart", Restart()), lease_s=lease_s)
     return JobSpec(name="gpt2", run=["train.py"], nodes_min=nodes, nodes_max=nodes, nproc_per_node=2, **more)

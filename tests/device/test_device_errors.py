@@ -9,7 +9,7 @@ pytestmark = pytest.mark.system("g++")
 @pytest.mark.long
 def test_an_assert_that_surfaces_steps_later_skips_the_right_batch(device_job):
     job = device_job(f"{TRAIN} --strategy fsdp --read-every 10 --steps 22 --fault {'assert ' * 9}", memory="off")
-    assert job.run() == 0, job.story()
+    assert job.run("--set", "data.max_quarantined=10") == 0, job.story()
     late, located = (incident for incident in job.verdict["incidents"] if not incident["suspicion"])
     first, last = late["step_range"]
     assert (late["code"], late["rank"]) == ("device-error", 1)

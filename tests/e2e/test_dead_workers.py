@@ -51,7 +51,7 @@ def faults(job):
 
 @pytest.mark.parametrize("kind", ["plain fork", "batched fork", "plain spawn", "batched forkserver"])
 def test_a_sample_that_crashes_its_worker_is_replaced(make_job, kind):
-    job = make_job(f"train.py {kind}", nproc=1)
+    job = make_job(f"train.py {kind}", nproc=1, extra="data: {max_quarantined: 10}\n")
     (job.folder / "train.py").write_text(SCRIPT)
     assert job.run() == 0, job.story()
     assert [(fault["where"], fault["batch"]) for fault in faults(job)] == [("train.py:10", None)] * 2
@@ -61,7 +61,7 @@ def test_a_sample_that_crashes_its_worker_is_replaced(make_job, kind):
 
 @pytest.mark.parametrize(("kind", "where"), [("stream", "train.py:10"), ("killed", None)])
 def test_no_sample_is_named_without_proof(make_job, kind, where):
-    job = make_job(f"train.py {kind} fork", nproc=1, restart="max_restarts: 1")
+    job = make_job(f"train.py {kind} fork", nproc=1, restart="max_restarts: 1", extra="data: {max_quarantined: 10}\n")
     (job.folder / "train.py").write_text(SCRIPT.replace("< 3:", "< 99:"))
     assert job.run() != 0, job.story()
     assert {(fault["where"], fault["batch"]) for fault in faults(job)} == {(where, None)}

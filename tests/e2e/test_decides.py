@@ -16,7 +16,7 @@ MakeJob = Callable[..., Any]
 
 @pytest.mark.long
 def test_a_batch_that_ended_two_attempts_is_skipped_and_the_job_does_all_its_steps(make_job: MakeJob) -> None:
-    job = make_job(f"{TOY} --samples 512 --bad-sample {BAD_SAMPLE}")
+    job = make_job(f"{TOY} --samples 512 --bad-sample {BAD_SAMPLE}", extra="data: {max_quarantined: 10}\n")
     assert job.run() == 0, job.story()
     verdict = job.verdict
     assert verdict["state"] == "SUCCEEDED"
@@ -64,3 +64,17 @@ def test_an_exit_code_that_a_rule_says_to_fail_on_ends_the_job_at_once(make_job:
     assert verdict["incidents"][0]["exit_code"] == 75
     assert verdict["incidents"][0]["rank"] == 1
     assert "exit code 75" in verdict["reason"]
+
+
+@pytest.mark.long
+def test_a_bad_batch_fails_the_job_until_the_advised_resume_leaves_it_out(make_job: MakeJob) -> None:
+    job = make_job(f"{TOY} --samples 512 --bad-sample {BAD_SAMPLE}", nproc=1)
+    assert job.run() == 100, job.story()
+    assert (job.verdict["quarantined"], len(job.verdict["attempts"])) == ([], 2)
+    bad = job.verdict["incidents"][-1]["batch"]
+    (advised,) = re.findall(r"`zrun (resume --set [^`\n]+)`", job.output())
+
+    assert "takes only data.max_quarantined" in job.zrun("resume", "--set", "seed=1").stderr
+    assert "data.max_quarantined" in job.zrun("resume", "--set", "data.max_quarantined=many").stderr
+    assert job.zrun(*advised.split()).returncode == 0, job.story()
+    assert (job.verdict["quarantined"], len(job.verdict["attempts"])) == ([bad], 3)

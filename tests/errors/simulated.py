@@ -11,7 +11,7 @@ from zrun.core.batches.batch_id import BatchId, any_batch_at
 from zrun.core.diagnosis.failure import Failure
 from zrun.decisions.events import AttemptStarted, ScriptSaved
 from zrun.decisions.job.state import Job
-from zrun.spec.job import JobSpec
+from zrun.spec.job import Data, JobSpec
 from zrun.wire.report import ScriptSave
 
 _BATCH = 4
@@ -34,7 +34,9 @@ class SimulatedJob:
         self._has_long_setup = has_long_setup
         self._is_plain = cell.loop is Loop.PLAIN
         self._is_framework = cell.loop in (Loop.TRAINER, Loop.LIGHTNING)
-        self._play = Playbook(JobSpec(name="errors", run=["train.py"], nproc_per_node=cell.ranks))
+        self._play = Playbook(
+            JobSpec(name="errors", run=["train.py"], nproc_per_node=cell.ranks, data=Data(max_quarantined=10))
+        )
         self._failed_epochs: set[int] = set()
         self._saved_batch = 0
         self._saved_step = 0

@@ -1,4 +1,4 @@
-"""Runs cells of the table as real jobs, with the default settings for restarts."""
+"""Runs cells of the table as real jobs, with the default settings for restarts. They may leave out data."""
 
 import shutil
 
@@ -20,7 +20,7 @@ def test_job(cell, make_job):  # noqa: F811
     settings = f"name: errors\nrun: {command}\nnproc_per_node: {cell.ranks}\nstandby: {{enabled: false}}\n"
     (job.folder / "job.yaml").write_text(settings)
 
-    job.run()
+    job.run("--set", "data.max_quarantined=10")
     print(job.output())
 
     # On a busy machine, any set-up is long.

@@ -37,7 +37,8 @@ JOBS = {
     "bad-load": FailingJob("bad_load.py", "checkpoint: {memory_every: off}\ndata: {max_quarantined: 0}\n"),
     "other-loop": FailingJob("other_loop.py", "checkpoint: {memory_every: 4 steps}\ndata: {max_quarantined: 0}\n"),
     "stream": FailingJob(
-        "stream.py", "checkpoint: {every: 20 steps, memory_every: 10 steps}\ndata: {quarantine_after: 1}\n"
+        "stream.py",
+        "checkpoint: {every: 20 steps, memory_every: 10 steps}\ndata: {quarantine_after: 1, max_quarantined: 10}\n",
     ),
 }
 SECRET = "the-secret-of-the-recording"

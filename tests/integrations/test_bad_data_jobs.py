@@ -30,7 +30,7 @@ def reference(skipped, substitute):
 @pytest.mark.parametrize(("framework", "substitute"), [("trainer", 51), ("lightning", 48)])
 def test_bad_steps_are_skipped_and_a_bad_sample_is_replaced(make_job, framework, substitute):
     job = make_job(f"{SCRIPT} {framework} loss gradient read", nproc=2, every=4)
-    assert job.run("--set", "data.on_bad_loss=skip") == 0, job.story()
+    assert job.run("--set", "data.on_bad_loss=skip", "--set", "data.max_quarantined=10") == 0, job.story()
     *steps, sample = job.verdict["quarantined"]
     assert steps == ["s000006", "s000010"]
     assert sample.startswith("sample 50 of Rows/64")

@@ -51,7 +51,7 @@ def spoil(job, *rows):
 def test_a_sharded_job_skips_the_step_of_a_bad_token(null_gpu_job, arguments, cause):
     job = null_gpu_job(f"{SCRIPT} {arguments}", compute=True)
     spoil(job, 23)
-    assert job.run(timeout=400) == 0, job.story()
+    assert job.run("--set", "data.max_quarantined=10", timeout=400) == 0, job.story()
     assert (job.verdict["quarantined"], len(job.verdict["attempts"])) == (["s000003"], 3)
     assert f"step 3, in which rank 1 {cause}" in job.output()
     if "--device-assert" in arguments:
@@ -61,7 +61,7 @@ def test_a_sharded_job_skips_the_step_of_a_bad_token(null_gpu_job, arguments, ca
 
 @pytest.mark.parametrize(("framework", "step"), [("trainer", 3), ("lightning", 1)])
 def test_nothing_stays_skipped_if_the_next_step_raises_too(make_job, framework, step):
-    job = make_job(f"{SCRIPT} {framework} cpu")
+    job = make_job(f"{SCRIPT} {framework} cpu", extra="data: {max_quarantined: 10}\n")
     spoil(job, 8 * step - 1, 8 * step)
     assert job.run() != 0, job.story()
     assert (job.verdict["quarantined"], len(job.verdict["attempts"])) == ([], 3)

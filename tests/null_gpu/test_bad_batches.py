@@ -13,7 +13,7 @@ BOTH_LOOPS = pytest.mark.parametrize("loop", ["session", pytest.param("trainer",
 @BOTH_LOOPS
 def test_a_batch_is_skipped_although_the_watchdog_aborts_its_rank(null_gpu_job, loop):
     job = null_gpu_job(f"{SCRIPT} {loop} assertion")
-    assert job.run(timeout=400) == 0, job.story()
+    assert job.run("--set", "data.max_quarantined=10", timeout=400) == 0, job.story()
 
     assert [(incident["signal"], incident["exception"]) for incident in incidents(job)] == [("SIGABRT", None)] * 2
     (skipped,) = job.verdict["skipped_data"].values()
@@ -24,7 +24,7 @@ def test_a_batch_is_skipped_although_the_watchdog_aborts_its_rank(null_gpu_job, 
 @BOTH_LOOPS
 def test_a_batch_that_fills_the_gpu_twice_is_skipped(null_gpu_job, loop):
     job = null_gpu_job(f"{SCRIPT} {loop} memory")
-    assert job.run(timeout=400) == 0, job.story()
+    assert job.run("--set", "data.max_quarantined=10", timeout=400) == 0, job.story()
 
     assert [incident["class"] for incident in incidents(job)] == ["oom"] * 2
     (skipped,) = job.verdict["skipped_data"].values()

@@ -15,7 +15,7 @@ TYPED: Final = "typed"
 """The key in a spec's `torchrun.options` of the command as the user gave it."""
 _LONGEST_COMMAND: Final = 200
 """A longer command is not repeated unless it needs a change."""
-_RESUME: Final = r"(?:run )?`?zrun resume((?: --allow-changed [^\s`]+| --restart-args='[^']*')*)(?: {job})?`?"
+_RESUME: Final = r"(?:run )?`?zrun resume((?: --(?:allow-changed|set) [^\s`]+| --restart-args='[^']*')*)(?: {job})?`?"
 """Matches `zrun resume` in a hint, and captures its options."""
 _SAME: Final = re.compile(
     r"run the same command(?! on every node)"

@@ -21,6 +21,7 @@ from zrun.drill.restores import compare_restores
 from zrun.drill.runs import DrillRequest, ProgressCallback, RunResult
 from zrun.drill.saved_files import SavedFiles, compare_files
 from zrun.formats.script_saves import history
+from zrun.spec.job import USUAL_MAX_QUARANTINED
 
 _STEP_EXPECTED_S: Final = 120.0
 """If the baseline shows no step for this long, the user is warned."""
@@ -178,7 +179,10 @@ class Procedure:
         trace = baseline.run_trace
         spec = self._request.spec
         snapshots_are_rare = (trace.uses_session or trace.uses_framework) and spec.checkpoint.memory_every == "auto"
-        return faults.overrides(schedule, spec.watchdog.patience_s, trace.start if snapshots_are_rare else None)
+        settings = faults.overrides(schedule, spec.watchdog.patience_s, trace.start if snapshots_are_rare else None)
+        if not spec.data.has_limit and any(fault.kind.name == "poison" for fault in schedule):
+            settings.append(f"data.max_quarantined={USUAL_MAX_QUARANTINED}")
+        return settings
 
 
 def _saved_steps(result: RunResult) -> list[int]:

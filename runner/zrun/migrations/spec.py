@@ -50,6 +50,8 @@ def upgrade_posted_spec(fields: dict[str, Any]) -> dict[str, Any]:
         spec.setdefault("seed_explicit", True)  # 0.1.0 had no such flag, and seeded every job
     if spec.get("rng") == "stream":
         spec["rng_explicit"] = True  # it was never a default, so the flag was left out
+    if isinstance(data := spec.get("data"), dict) and data.get("max_quarantined") == 0:
+        spec["data"] = {"max_explicit": True} | data  # it was not the default
     if isinstance(names := spec.get("disable_hooks"), list):
         spec["disable_hooks"] = [name for name in names if name not in RETIRED_HOOKS]
     if isinstance(torchrun := spec.get("torchrun"), dict):

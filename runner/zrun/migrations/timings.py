@@ -19,6 +19,7 @@ def fields_as_hashed(fields: dict[str, Any], learned: dict[str, Any]) -> dict[st
         del old["rng_explicit"]
     old["slurm"] = _without(fields["slurm"], time_s=None, options=[])
     old["checkpoint"] = fields["checkpoint"] | {"keep": _without(fields["checkpoint"]["keep"], every_explicit=True)}
+    old["data"] = {name: value for name, value in fields["data"].items() if name != "max_explicit"}
     return old
 
 

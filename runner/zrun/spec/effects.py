@@ -13,7 +13,7 @@ from typing import Any
 from zrun.core.field_effects import ALWAYS, EFFECTS, EVERY_EPOCHS, RESUME_PATH
 from zrun.spec.field_types.block import Block
 from zrun.spec.fields import JOB
-from zrun.spec.job import JobSpec, Keep
+from zrun.spec.job import USUAL_MAX_QUARANTINED, JobSpec, Keep
 
 
 def limited_entries(spec: JobSpec) -> list[str]:
@@ -31,6 +31,9 @@ def limited_entries(spec: JobSpec) -> list[str]:
     keep = spec.checkpoint.keep
     if keep.every_explicit and keep.every_steps == Keep().every_steps:
         fields.remove("checkpoint.keep.every")
+    # A run that an earlier release has begun keeps that release's default (`keep_data_limit`).
+    if not spec.data.max_explicit and spec.data.max_quarantined == USUAL_MAX_QUARANTINED:
+        fields.remove("data.max_quarantined")
     entries = [_entry_for(path, spec) for path in fields]
     return [entry for entry in entries if EFFECTS.get(entry, ALWAYS) is not ALWAYS]
 

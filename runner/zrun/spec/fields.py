@@ -363,15 +363,16 @@ DATA: Final = Block(
         Field(
             "quarantine_after",
             number("a number of attempts", at_most=1000),
-            "Once a sample has made this many attempts fail, zrun replaces it. Under `Session`, zrun skips the whole "
-            "batch instead. Under Trainer and Lightning, it skips a step whose forward or backward pass has raised "
-            "this often. With 0, zrun replaces and skips nothing.",
+            "Once a sample has made this many attempts fail, zrun replaces it, if `max_quarantined` allows that. Under "
+            "`Session`, zrun skips the whole batch instead. Under Trainer and Lightning, it skips a step whose forward "
+            "or backward pass has raised this often. With 0, zrun replaces and skips nothing.",
         ),
         Field(
             "max_quarantined",
-            number("a number of batches or samples", at_most=1_000_000),
-            "The job fails if zrun would have to replace or skip more samples or batches than this. With 0, zrun "
-            "replaces and skips none.",
+            with_explicit_flag(number("a number of batches or samples", at_most=1_000_000), 0),
+            "How many samples or batches zrun may replace or skip. One more fails the job. Without this field, "
+            f"`on_bad_loss: skip` may skip {job.USUAL_MAX_QUARANTINED}, and a resumed run keeps its limit.",
+            ("max_quarantined", "max_explicit"),
         ),
         Field(
             "on_bad_loss",

@@ -18,6 +18,8 @@ NODE_CHECK_S: Final = 60.0
 GATHER_S: Final = 5.0
 STOP_GRACE_S: Final = 120.0
 OUTAGE_WAIT_S: Final = 1800.0
+USUAL_MAX_QUARANTINED: Final = 10
+"""The `data.max_quarantined` that zrun suggests, and that `data.on_bad_loss: skip` and a drill imply."""
 LIMITS_WITH_DEFAULTS: Final = ("setup", "first_step", "min_step", "save")
 """The watchdog's limits whose default is not `auto`."""
 
@@ -164,10 +166,21 @@ class Restart(_Data, frozen=True):
 
 class Data(_Data, frozen=True):
     quarantine_after: int = 2
-    max_quarantined: int = 10
+    max_quarantined: int = 0
     on_bad_loss: Literal["off", "skip", "stop"] = "off"
     bad_loss_factor: float | None = None
     """None: only a loss that is not finite is bad."""
+    max_explicit: bool = False
+
+    @property
+    def has_limit(self) -> bool:
+        """Whether the job has chosen `max_quarantined`, or has got it from an earlier release."""
+        return self.max_explicit or self.max_quarantined > 0
+
+    @property
+    def forbids_quarantine(self) -> bool:
+        """Whether the job has set the limit to 0. Under the default of 0, zrun still looks for the data to name."""
+        return self.max_explicit and not self.max_quarantined
 
 
 class Keep(_Data, frozen=True):
@@ -456,6 +469,15 @@ def keep_milestones(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
         return spec
     replace = msgspec.structs.replace
     return replace(spec, checkpoint=replace(spec.checkpoint, keep=replace(spec.checkpoint.keep, every_explicit=True)))
+
+
+def keep_data_limit(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
+    """Return `spec` for the run `stored`, which may be {}. It keeps its `data.max_quarantined` unless that is set."""
+    if spec.data.has_limit:
+        return spec
+    data = stored.get("data", {})
+    limit = {name: data[name] for name in ("max_quarantined", "max_explicit") if name in data}
+    return msgspec.structs.replace(spec, data=msgspec.structs.replace(spec.data, **limit))
 
 
 def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:

@@ -23,7 +23,7 @@ def unreadable(index: int, rank: int = 1, exception: str = "OSError", **facts: A
 
 def after(*failures: Failure | list[Failure], **data: Any) -> Playbook:
     """Each failure ends one attempt, and no attempt gets beyond step 60."""
-    play = running(spec_of(data=Data(**data)))
+    play = running(spec_of(data=Data(**{"max_quarantined": 10, "max_explicit": True} | data)))
     for attempt, failure in enumerate(failures, 1):
         fails(play, attempt, *(failure if isinstance(failure, list) else [failure]), step=60)
         if not play.job.has_ended:

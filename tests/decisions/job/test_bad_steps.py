@@ -14,7 +14,7 @@ def bad(step, rank=1, exception="IndexError", **facts):
 
 def after(*failures, **data):
     """Each failure ends one attempt, and the next one resumes just before it."""
-    play = running(spec_of(data=Data(**data)))
+    play = running(spec_of(data=Data(**{"max_quarantined": 10, "max_explicit": True} | data)))
     for attempt, failure in enumerate(failures, 1):
         assert not play.job.has_ended
         fails(play, attempt, failure, step=failure.step - 1)

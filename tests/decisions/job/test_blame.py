@@ -128,7 +128,9 @@ def test_the_job_fails_and_no_data_is_blamed(attempts, reason):
 
 
 def test_a_user_who_has_asked_for_restarts_gets_a_retry_but_no_skip():
-    job = after(both(1), both(1), restart=Restart(policy="on-failure"), data=Data(quarantine_after=1))
+    job = after(
+        both(1), both(1), restart=Restart(policy="on-failure"), data=Data(quarantine_after=1, max_quarantined=10)
+    )
     assert (job.state, job.quarantined) == ("FAILED", [])
 
 

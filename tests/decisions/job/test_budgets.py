@@ -359,7 +359,7 @@ def test_quarantine_can_be_turned_off() -> None:
 
 
 def test_the_same_failure_on_the_next_batch_was_the_code_and_lifts_the_quarantine() -> None:
-    play = running(spec_of(data=Data(quarantine_after=1)))
+    play = running(spec_of(data=Data(quarantine_after=1, max_quarantined=10)))
     fails(play, 1, poisoned(), step=60)
     goes_on(play, 2, 50)
     fails(play, 2, poisoned(batch="e0-s000062-00000001"), step=60)
@@ -417,7 +417,7 @@ def test_one_unreadable_sample_is_skipped_in_every_epoch_even_in_the_first_step_
 
 
 def test_a_later_attempt_beyond_the_quarantined_step_counts_after_a_step_back() -> None:
-    play = running(spec_of(data=Data(quarantine_after=1)))
+    play = running(spec_of(data=Data(quarantine_after=1, max_quarantined=10)))
     fails(play, 1, poisoned(), step=60)
     goes_on(play, 2, 50).given(committed(2, 70))
     fails(play, 2, killed(0, step=71), step=70)
@@ -450,7 +450,7 @@ def test_a_disk_that_is_full_at_a_later_launch_is_called_so() -> None:
 
 
 def test_another_bad_batch_much_later_is_quarantined_too() -> None:
-    play = running(spec_of(data=Data(quarantine_after=1)))
+    play = running(spec_of(data=Data(quarantine_after=1, max_quarantined=10)))
     fails(play, 1, poisoned(), step=60)
     goes_on(play, 2, 50)
     fails(play, 2, poisoned(batch="e0-s000090-00000001", step=89), step=88)
@@ -479,7 +479,9 @@ def test_no_more_than_max_quarantined_batches_are_skipped() -> None:
 
 
 def test_the_poison_budget_is_kept() -> None:
-    play = running(spec_of(data=Data(quarantine_after=1), restart=Restart(budgets=Budgets(poison=0))))
+    play = running(
+        spec_of(data=Data(quarantine_after=1, max_quarantined=10), restart=Restart(budgets=Budgets(poison=0)))
+    )
     fails(play, 1, poisoned(), step=60)
     assert "restart.budgets.poison allows only 0 restarts" in play.done().reason
 

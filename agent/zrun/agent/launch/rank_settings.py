@@ -37,8 +37,8 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         fresh=plan.fresh,
         rollback_step=plan.rollback_step,
         quarantined=batches_among(plan.quarantined),
-        # `max_quarantined: 0` turns the replacement of samples off, even of those that are quarantined already.
-        bad_samples=[str(sample) for sample in samples_among(plan.quarantined) if spec.data.max_quarantined],
+        # An explicit `max_quarantined: 0` turns the replacement of samples off, even of quarantined ones.
+        bad_samples=[str(sample) for sample in samples_among(plan.quarantined) if not spec.data.forbids_quarantine],
         on_bad_loss=spec.data.on_bad_loss,
         bad_loss_factor=spec.data.bad_loss_factor,
         memory_every=_memory_every(checkpoint.memory_every),

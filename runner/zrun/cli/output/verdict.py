@@ -170,6 +170,8 @@ def _format_next(status: JobVerdict, command: str) -> list[str]:
     # `spell_out` changes only a hint that asks for the same command again, to which it adds that command.
     if command and (spelled := spell_out(hint, command)) != hint:
         return [prefix + escape_control_characters(spelled)]  # whole and on one line, so that it can be copied
+    if "`zrun resume --set " in hint:  # so long a command would be broken in two
+        return [prefix + escape_control_characters(hint)]
     return wrapped(prefix, hint)
 
 

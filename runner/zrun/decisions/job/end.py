@@ -203,6 +203,7 @@ def _explain_decision(context: EventContext, incident: Incident, decision: Decis
     job = context.job
     incident.decision = decision.reason
     incident.hint = decision.hint
+    incident.suspect_data = decision.suspect_data
     incident.waited = decision.is_outage_retry
     incident.first_incident = decision.first_incident
     # The error has turned out to be a bug, which first showed in that earlier incident.
@@ -211,6 +212,9 @@ def _explain_decision(context: EventContext, incident: Incident, decision: Decis
     # A job that fails gets general advice, if the decision has none or zrun only observes.
     if not decision.restart and (not decision.hint or context.spec.observe):
         incident.hint = advise(job, incident, recurs=decision.is_expected_to_recur) or decision.hint
+    elif decision.suspect_data:  # the cause may as well be the code, or a batch size that is too large
+        advice = advise(job, incident, recurs=True) or "fix the cause, and resume without that setting"
+        incident.hint = f"{decision.hint}; otherwise {advice}"
 
 
 def _account_for_fault(context: EventContext, attempt: AttemptRecord, incident: Incident, decision: Decision) -> None:

@@ -6,6 +6,7 @@ from zrun.decisions.events import Command
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.losses import repeat_lifted_step, roll_back
 from zrun.decisions.job.moved import handle_move
+from zrun.decisions.job.recovery.bad_data import quarantine_suspect_data
 from zrun.decisions.job.state import BudgetUsage
 from zrun.decisions.job.stop import restart_gracefully
 from zrun.decisions.transitions import TRAINING, Stage
@@ -72,6 +73,7 @@ def _reopen(context: EventContext, who: str) -> None:
     if job.stage is Stage.FAILED:
         job.attempt_after_fix = job.attempt + 1
     job.spent = BudgetUsage()
+    quarantine_suspect_data(context)
     job.timed_out = False
     job.ended_at = None
     context.transition(Stage.WAITING, f"resume requested{who}")

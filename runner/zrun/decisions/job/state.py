@@ -418,6 +418,8 @@ class Incident:
     """The restart decision and its reason."""
     hint: str = ""
     """What to do if a plain `zrun resume` would fail in the same way."""
+    suspect_data: tuple[str, ...] = ()
+    """The data that has failed the job, and that a resume leaves out if it sets `data.max_quarantined`."""
     first_incident: int | None = None
     """The number of an earlier incident that shows the same bug better.
 

@@ -23,7 +23,7 @@ from zrun.launch.job_file import JobFile, JobFileRun
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.migrations.spec import read_stored_spec
-from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
+from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
 
 if TYPE_CHECKING:
@@ -101,6 +101,7 @@ def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) ->
     # A run that began with a seed stays seeded, or its random splits would change.
     stored_spec = read_stored_spec(folder)
     spec = keep_milestones(keep_seeding(job_file.spec, stored_spec), stored_spec)
+    spec = keep_data_limit(spec, stored_spec)
     check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)
     client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})

@@ -20,7 +20,7 @@ from zrun.launch.same_command import Command
 from zrun.launch.start.access_token import secure_token
 from zrun.launch.supervisor.start import request_resume
 from zrun.migrations.spec import read_stored_spec
-from zrun.spec.job import JobSpec, keep_milestones, keep_seeding, spec_to_dict
+from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, keep_seeding, spec_to_dict
 
 
 def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, choice: RunChoice, token: str) -> JobSpec:
@@ -33,6 +33,7 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
 
     stored_spec = read_stored_spec(folder)
     spec = keep_milestones(keep_seeding(spec, stored_spec), stored_spec)
+    spec = keep_data_limit(spec, stored_spec)
     spec = same_command.continue_attempts(spec, folder, choice)
     # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
     prepare_resume(

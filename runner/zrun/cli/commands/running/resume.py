@@ -11,7 +11,7 @@ import shlex
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -53,10 +53,19 @@ from zrun.launch.supervisor.backend import write as write_backend
 from zrun.launch.supervisor.run_lease import RunLease
 from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
+from zrun.spec.load import load_job
 from zrun.spec.syntax.env_file import read_env_files
 
 _MOST_NAMED: Final = 5
 """How many variables a message lists."""
+_DATA_LIMIT: Final = "data.max_quarantined"
+
+
+class _Changes(NamedTuple):
+    """What the options change in the stored job."""
+
+    allow_changed: tuple[str, ...]
+    data_limit: int | None
 
 
 @whole_job_command
@@ -64,6 +73,9 @@ _MOST_NAMED: Final = 5
 @allow_changed_option
 @click.option("--step", type=click.IntRange(min=0), help="Go back to the checkpoint of this step.")
 @click.option("--skip-batches", metavar="FIRST-LAST", help="With --step: leave out the batches that these steps used.")
+@click.option(
+    "--set", "overrides", multiple=True, metavar=f"{_DATA_LIMIT}=N", help="Let zrun leave out N bad samples or batches."
+)
 @env_file_option("Take the values of the job's secrets from this .env file.")
 def resume(
     target: Target,
@@ -71,6 +83,7 @@ def resume(
     allow_changed: tuple[str, ...],
     step: int | None,
     skip_batches: str | None,
+    overrides: tuple[str, ...],
     env_files: tuple[Path, ...],
     as_json: bool,
 ) -> int:
@@ -80,6 +93,7 @@ def resume(
     A job of `zrun launch --on slurm` is submitted again.
     """
     target.check_chosen()
+    changes = _Changes(allow_changed, _parse_data_limit(overrides))
     target = _find_submitted_job(target, step)
     from_files = read_env_files(env_files, env.snapshot())
     if from_files:
@@ -89,15 +103,27 @@ def resume(
 
     rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
-        _ask_coordinator(target, allow_changed, rollback)
+        _ask_coordinator(target, changes, rollback)
         return Viewer(target, owns_job=False, as_json=as_json, detach=detach, has_earlier_attempts=True).run()
 
     # If the run cannot be resumed from here, the error suggests another command, with these flags.
     typed_options = [("step", step), ("skip-batches", skip_batches), *(("allow-changed", key) for key in allow_changed)]
+    typed_options += [("set", override) for override in overrides]
     repeated_flags = "".join(
         f" --{name} {shlex.quote(str(value))}" for name, value in typed_options if value is not None
     )
-    return _resume_embedded(target, allow_changed, rollback, repeated_flags, detach=detach, as_json=as_json)
+    return _resume_embedded(target, changes, rollback, repeated_flags, detach=detach, as_json=as_json)
+
+
+def _parse_data_limit(overrides: tuple[str, ...]) -> int | None:
+    """Return the limit that `--set` gives, if any. Raises UsageError for another field or an invalid value."""
+    for override in overrides:
+        if override.partition("=")[0].strip() != _DATA_LIMIT:
+            hint = "to change another field, launch the job file or the command again with --resume=JOB"
+            raise UsageError(f"`zrun resume --set` takes only {_DATA_LIMIT}=N", hint)
+    if not overrides:
+        return None
+    return load_job(Path("--set"), text="name: job\nrun: train.py\n", overrides=overrides).data.max_quarantined
 
 
 def _find_submitted_job(target: Target, step: int | None) -> Target:
@@ -118,9 +144,10 @@ def _find_submitted_job(target: Target, step: int | None) -> Target:
     return Target(enclosing_run.job, read_spec(enclosing_run)["name"], enclosing_run)
 
 
-def _ask_coordinator(target: Target, allow_changed: tuple[str, ...], rollback: dict[str, Any]) -> None:
+def _ask_coordinator(target: Target, changes: _Changes, rollback: dict[str, Any]) -> None:
     """Ask a standing coordinator to resume its job, with this shell's values of the secrets."""
-    options = rollback | ({"spec": _read_spec(target, allow_changed)} if allow_changed else {})
+    has_changes = bool(changes.allow_changed) or changes.data_limit is not None
+    options = rollback | ({"spec": _read_spec(target, changes)} if has_changes else {})
     with target.client() as client:
         secret_names = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
         client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(secret_names))})
@@ -132,8 +159,8 @@ def _secrets_in(target: Target) -> list[str]:
     return spec_from_dict(stored_spec).secret_names if stored_spec else []
 
 
-def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]:
-    """Read the stored spec. Keeps its `allow_changed` unless new keys are given."""
+def _read_spec(target: Target, changes: _Changes) -> dict[str, Any]:
+    """Read the stored spec, and apply `changes`. Keeps its `allow_changed` unless new keys are given."""
     spec = read_stored_spec(target.folder)
     record = slurm_record.read(target.folder)
     # `restarts` is None until the submitted Slurm job has begun the run. So far, only the submission has the new spec.
@@ -141,12 +168,14 @@ def _read_spec(target: Target, allow_changed: tuple[str, ...]) -> dict[str, Any]
         spec = record["submission"]["resumed_spec"] or record["submission"]["spec"]
     if not spec:
         raise NotFoundError(f"the run directory of {target.job} was deleted or is not on this machine")
-    return {**spec, "allow_changed": list(allow_changed)} if allow_changed else spec
+    if changes.data_limit is not None:
+        spec = {**spec, "data": {**spec.get("data", {}), "max_quarantined": changes.data_limit, "max_explicit": True}}
+    return {**spec, "allow_changed": list(changes.allow_changed)} if changes.allow_changed else spec
 
 
 def _resume_embedded(
     target: Target,
-    allow_changed: tuple[str, ...],
+    changes: _Changes,
     rollback: dict[str, Any],
     repeated_flags: str,
     *,
@@ -155,7 +184,7 @@ def _resume_embedded(
 ) -> int:
     """Resume a run that has a coordinator of its own, here or through Slurm, and return its exit code."""
     folder = target.folder
-    spec_json = _read_spec(target, allow_changed)
+    spec_json = _read_spec(target, changes)
     assert folder is not None
     spec_json = moved_runs.translate(folder, spec_json)
     stored = decode(StoredSpec, spec_json)

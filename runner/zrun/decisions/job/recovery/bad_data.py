@@ -53,6 +53,22 @@ def quarantine_data(
         context.record("quarantined", batch=entry, rank=incident.verdict.rank)
 
 
+def quarantine_suspect_data(context: EventContext) -> None:
+    """Leave out the data that has just failed the job, if the resume's `data.max_quarantined` allows that.
+
+    The evidence cannot always be gathered again: an attempt that resumes just before a sample has read no other one.
+    """
+    job = context.job
+    attempt = job.latest_attempt
+    if attempt is None or attempt.incident is None:
+        return
+    incident = job.incidents[attempt.incident - 1]
+    entries = tuple(entry for entry in incident.suspect_data if entry not in job.quarantined)
+    if entries and len(job.quarantined) + len(entries) <= context.spec.data.max_quarantined:
+        quarantine_data(context, attempt, incident, entries)
+        context.update_incident(incident)
+
+
 def _describe_skip(entry: str, failure: Failure) -> str:
     """Name the samples of a step or batch that is left out, if they are known."""
     cause = f"in which rank {failure.rank} {describe_effect(failure)}"

@@ -23,7 +23,7 @@ from zrun.decisions.job.recovery.batch_strikes import (
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.root_cause.classify import Weight, is_out_of_memory, root_cause_weight
 from zrun.decisions.root_cause.verdict import Verdict
-from zrun.spec.job import Data
+from zrun.spec.job import USUAL_MAX_QUARANTINED, Data
 
 LIMIT_HINT: Final = "repair the data, or raise data.max_quarantined"
 _BAD_LOSS_HINT: Final = "fix the cause, or change `stop` to `skip` in data.on_bad_loss to leave out such batches"
@@ -41,6 +41,8 @@ class QuarantineDecision:
     data_to_unquarantine: tuple[str, ...] = ()
     hint: str = ""
     """What the user can do if the decision ends the job."""
+    suspect_data: tuple[str, ...] = ()
+    """What zrun would have left out, had the job set `data.max_quarantined`."""
 
 
 def decide_quarantine(job: Job, attempt: AttemptRecord, verdict: Verdict) -> QuarantineDecision | None:
@@ -100,7 +102,7 @@ def _decide_for_batch(
     evidence = f"batch {failure.batch} ended {strikes} attempts on rank {failure.rank}"
     if bad_loss:
         evidence = f"batch {failure.batch} gave a bad loss (data.on_bad_loss)"
-    return _add_within_limit(job, data, str(failure.batch), evidence)
+    return _add_within_limit(job, data, failure, str(failure.batch), evidence)
 
 
 def _passed_quarantined_step(job: Job, failure: Failure) -> bool:
@@ -123,7 +125,7 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
     is "s001840".
     """
     step = failure.step or 0
-    if not (data.quarantine_after and data.max_quarantined):
+    if not data.quarantine_after or data.forbids_quarantine:
         return None  # a 0 in either field turns the quarantine off
     if any_batch_at(step) in job.quarantined:
         return None  # it is skipped already
@@ -139,15 +141,30 @@ def _decide_for_step(job: Job, attempt: AttemptRecord, failure: Failure, data: D
     if not is_repeated:
         return None
     evidence = f"step {step} {describe_effect(failure)} in {strikes} attempts"
-    return _add_within_limit(job, data, any_batch_at(step), evidence)
+    return _add_within_limit(job, data, failure, any_batch_at(step), evidence)
 
 
-def _add_within_limit(job: Job, data: Data, entry: str, evidence: str) -> QuarantineDecision:
-    """Quarantine `entry`, or fail the job if `data.max_quarantined` batches are skipped already."""
-    if len(job.quarantined) >= data.max_quarantined:
+def _add_within_limit(job: Job, data: Data, failure: Failure, entry: str, evidence: str) -> QuarantineDecision:
+    """Quarantine `entry`, or fail the job if it allows no further batch to be skipped."""
+    if data.has_limit:
+        limit = data.max_quarantined
+    elif failure.code == ErrorCode.BAD_LOSS:  # the job has asked for this with `on_bad_loss: skip`
+        limit = USUAL_MAX_QUARANTINED
+    else:
+        return stop_and_ask(job, (entry,), evidence)
+
+    if len(job.quarantined) >= limit:
         reason = f"{evidence}, but {len(job.quarantined)} batches are skipped already (data.max_quarantined)"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
     return QuarantineDecision(f"{evidence}: it is skipped from now on", (entry,))
+
+
+def stop_and_ask(job: Job, entries: tuple[str, ...], evidence: str) -> QuarantineDecision:
+    """Fail a job that has set no limit, and give the command that continues it without `entries`."""
+    # The limit leaves room, because a sample that spoils a batch or a step does so again in each epoch.
+    limit = max(USUAL_MAX_QUARANTINED, len(job.quarantined) + len(entries))
+    hint = f"if the data is at fault, run `zrun resume --set data.max_quarantined={limit} {job.job}` to leave it out"
+    return QuarantineDecision(f"{evidence}, and zrun leaves out no data unasked", hint=hint, suspect_data=entries)
 
 
 def _name_cause(failure: Failure) -> str:

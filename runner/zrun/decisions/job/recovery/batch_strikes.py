@@ -121,7 +121,7 @@ def is_newly_located(job: Job, attempt: AttemptRecord, failure: Failure | None) 
     """
     if failure is None or job.spec is None:
         return False
-    is_quarantine_enabled = job.spec.data.quarantine_after and job.spec.data.max_quarantined
+    is_quarantine_enabled = job.spec.data.quarantine_after and not job.spec.data.forbids_quarantine
     if not is_quarantine_enabled:
         return False
     is_located = failure.device_error_steps is not None and failed_in_step(job, attempt, failure)

@@ -30,6 +30,8 @@ class Decision:
     """The batches or samples that later attempts leave out."""
     data_to_unquarantine: tuple[str, ...] = ()
     """The data to take back, because leaving it out has not helped."""
+    suspect_data: tuple[str, ...] = ()
+    """The data that fails the job, and that a resume leaves out if it sets `data.max_quarantined`."""
     nodes_unable_to_start: tuple[str, ...] = ()
     """New nodes on which the job could not start. Those in `nodes_to_exclude` are suspected of a fault instead."""
     hint: str = ""

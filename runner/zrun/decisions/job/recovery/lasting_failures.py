@@ -68,13 +68,14 @@ def _decide_for_batch(job: Job, poison: QuarantineDecision, verdict: Verdict) ->
     """Restart without the bad data, or fail if the quarantine, the user's rules or the budget do not allow that."""
     # Fail if leaving data out has not helped, or if there is none that may be left out. `poison.reason` says which.
     if poison.data_to_unquarantine or not poison.data_to_quarantine:
-        is_expected_to_recur = bool(poison.data_to_unquarantine)
+        is_expected_to_recur = bool(poison.data_to_unquarantine or poison.suspect_data)
         return Decision(
             restart=False,
             reason=poison.reason,
             data_to_unquarantine=poison.data_to_unquarantine,
             is_expected_to_recur=is_expected_to_recur,
             hint=poison.hint,
+            suspect_data=poison.suspect_data,
         )
 
     rules = job.spec.restart.rules if job.spec is not None else ()

@@ -16,7 +16,7 @@ from typing import Final
 from zrun.core.batches.bad_samples import BadSample, FailedRead, samples_among
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import format_list
-from zrun.decisions.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision
+from zrun.decisions.job.recovery.batch_quarantine import LIMIT_HINT, QuarantineDecision, stop_and_ask
 from zrun.decisions.job.recovery.batch_strikes import batch_failure_signature
 from zrun.decisions.job.recovery.outages import may_blame_data
 from zrun.decisions.job.state import Incident, Job
@@ -52,10 +52,12 @@ def decide_for_samples(job: Job, incident: Incident) -> QuarantineDecision | Non
     strikes = min(suspect.strikes for suspect in guilty)
     labels = format_list([suspect.sample.label for suspect in guilty], _MAX_NAMED)
     cause = f"{labels} raised in {strikes} attempts"
+    entries = tuple(str(suspect.sample) for suspect in guilty)
+    if not data.has_limit:
+        return stop_and_ask(job, entries, cause)
     if len(job.quarantined) + len(guilty) > data.max_quarantined:
         reason = f"{cause}, but data.max_quarantined allows only {data.max_quarantined} bad samples"
         return QuarantineDecision(reason, hint=LIMIT_HINT)
-    entries = tuple(str(suspect.sample) for suspect in guilty)
     return QuarantineDecision(f"{cause}: restarting with a substitute", data_to_quarantine=entries)
 
 
@@ -90,7 +92,7 @@ def _find_suspects(job: Job, incident: Incident) -> list[_Suspect]:
     Earlier attempts are needed, because one that resumes just before the sample has no spare, and cannot tell yet
     whether the dataset is used for training.
     """
-    if job.spec is None or not (job.spec.data.quarantine_after and job.spec.data.max_quarantined):
+    if job.spec is None or not job.spec.data.quarantine_after or job.spec.data.forbids_quarantine:
         return []  # a 0 in either field turns the quarantine off
 
     quarantined = {(sample.source, sample.index) for sample in samples_among(job.quarantined)}
