@@ -78,3 +78,36 @@ def test_a_bad_batch_fails_the_job_until_the_advised_resume_leaves_it_out(make_j
     assert "data.max_quarantined" in job.zrun("resume", "--set", "data.max_quarantined=many").stderr
     assert job.zrun(*advised.split()).returncode == 0, job.story()
     assert (job.verdict["quarantined"], len(job.verdict["attempts"])) == ([bad], 3)
+
+
+FAILS_IN_STEP_6 = """
+import sys, torch
+from zrun.worker import Session
+
+class Rows(torch.utils.data.Dataset):
+    def __len__(self): return 6
+    def __getitem__(self, index): return torch.ones(1) * (1 // (index - 5) if sys.argv[1] == "read" else 1)
+
+def train():
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    run = Session(model=model, optimizer=optimizer, data=torch.utils.data.DataLoader(Rows()))
+    for _ in run.epochs(1):
+        for batch in run.batches():
+            model(batch).sum().backward()
+            optimizer.step()
+            if run.step == 6:
+                open("missing/final.pt", "wb")
+
+train()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("failing", "code", "skipped"), [("save", 100, 0), ("read", 0, 1)])
+def test_an_error_after_the_update_skips_no_batch_but_one_in_the_next_read_does(
+    make_job: MakeJob, failing: str, code: int, skipped: int
+) -> None:
+    job = make_job(f"train.py {failing}", nproc=1, extra="data: {max_quarantined: 10}\n")
+    (job.folder / "train.py").write_text(FAILS_IN_STEP_6)
+    assert (job.run(), len(job.verdict["quarantined"])) == (code, skipped), job.story()

@@ -82,6 +82,17 @@ def test_on_bad_loss_skips_a_batch_only_for_its_loss():
     assert (job.state, job.quarantined) == (JobState.FAILED, [])
 
 
+@pytest.mark.parametrize("data", [Data(), Data(max_quarantined=10)])
+def test_a_batch_is_not_blamed_after_its_update(data):
+    job = after(*[raised(1, batch=BATCH, is_after_update=True)] * 2, data=data).job
+    assert (job.state, job.quarantined, next_step(job)) == (JobState.FAILED, [], "fix the error at train.py:10")
+
+
+def test_a_bad_loss_is_skipped_although_it_shows_after_the_update():
+    failure = raised(1, batch=BATCH, code=ErrorCode.BAD_LOSS, is_after_update=True)
+    assert after(failure, data=Data(on_bad_loss="skip")).job.quarantined == [BATCH]
+
+
 @pytest.mark.parametrize(
     ("stored", "launched", "expected"),
     [

@@ -343,7 +343,7 @@ class Loop:
             if context.device_steps.locates_errors(step):
                 self._data.announce_synchronized(step)
         self.in_step = True
-        self.updates.begin_step()
+        self.updates.begin_step(step)
         self._audit.step_begun(step, batch)
         return batch
 

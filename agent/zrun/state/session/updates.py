@@ -4,6 +4,7 @@ Each step of the loop adds the calls of the optimizer that has stepped most ofte
 inside it count once, and so do a GAN's two.
 """
 
+import weakref
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import TrainState
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.step_data import StepData
 
 
 class Updates:
@@ -30,6 +32,8 @@ class Updates:
         self._patches: list[Patches] = []
         self._is_known = False
         self._before_step = 0
+        self._step_start: tuple[int | None, int] = None, 0
+        """The step that has begun last, and the count at that time."""
         self._calls: dict[int, int] = {}
         """How often each optimizer has stepped in the current step, by id."""
         self._returned: set[int] = set()
@@ -71,6 +75,8 @@ class Updates:
         engines = [adapter.engine for adapter in train_state.engines.adapters.values()]
         self._engines = [engine for engine in engines if "global_steps" in vars(engine)]
 
+        self._context.part(StepData).read_updated_step = weakref.WeakMethod(self.updated_step)
+
         self._is_known = True
         if restored is None or not restored.step:
             self._before_step = 0
@@ -88,9 +94,15 @@ class Updates:
             patches.observe("GradScaler.step", self._scaler_step, self._guard)
             self._patches.append(patches)
 
-    def begin_step(self) -> None:
+    def begin_step(self, step: int) -> None:
         self._before_step += max(self._calls.values(), default=0)
         self._calls.clear()
+        self._step_start = step, self.count
+
+    def updated_step(self) -> int | None:
+        """Return the step that has begun last, if an optimizer has stepped in it."""
+        step, count = self._step_start
+        return step if self.count > count else None
 
     def close(self) -> None:
         while self._patches:

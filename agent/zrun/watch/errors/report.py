@@ -171,6 +171,7 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
     # The error must be reported even if it lies in the code that knows these details.
     with Guard("the description of an error's step", rank.warn):
         origin |= describe_step(rank)
+        origin["is_after_update"] = rank.part(StepData).is_after_update(current_step)
         origin["data"] = rank.part(StepData).describe_batch()
         origin["epoch"] = rank.part(StepData).epoch_place()
         origin["idle_after_step"] = rank.part(SinceSave).idle_after_step(root, origin["phase"])

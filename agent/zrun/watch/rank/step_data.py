@@ -1,7 +1,9 @@
 """Remembers the batch in training and its place in the epoch, for the report of an error. It does not import torch."""
 
 import json
+import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Final
 
 from zrun.core.batches.step_data import BatchContents, EpochPlace
@@ -38,6 +40,8 @@ class StepData:
         """The step of the latest training batch."""
         self.batch_count = 0
         """How many training batches the script has received."""
+        self.read_updated_step: weakref.WeakMethod[Callable[[], int | None]] | None = None
+        """Set by a Session. It returns the Session's current step if an optimizer has stepped in it."""
         self._rank = rank
         self._micro_batches: list[tuple[str, int | None]] = []
         """The micro-batches, such as ("[4, 9]", None) for two samples, or ("", 17) for a stream's 17th batch."""
@@ -99,6 +103,11 @@ class StepData:
         if len(indices) > _MAX_REPORTED:
             indices = []
         return {"samples": self.describe(), "indices": indices, "usual_size": self._usual_size()}
+
+    def is_after_update(self, step: int | None) -> bool:
+        """Whether a Session has made its update in `step`, which goes on until the end of the loop's body."""
+        read = self.read_updated_step() if self.read_updated_step is not None else None
+        return step is not None and read is not None and read() == step
 
     def epoch_place(self) -> EpochPlace | None:
         """Return which step of its epoch this is, and the step at which the older of the last two epochs began.

@@ -163,6 +163,8 @@ class Failure:
     epoch: EpochPlace | None = None
     after_step: int | None = None
     """The last step before the exception, if no later one is known to have begun. Messages prefer it to `step`."""
+    is_after_update: bool = False
+    """An optimizer had already stepped in this step of a Session, which lasts until the end of the loop's body."""
     in_first_step: bool = False
     """A plain loop has raised on the job's first batch. It has no `step`, because it shows none before its update."""
     idle_after_step: int | None = None

@@ -198,6 +198,7 @@ class RankEventFields(TypedDict, total=False):
     phase: str
     reached: int | None
     after_step: int
+    is_after_update: bool
     in_first_step: bool
     idle_after_step: int | None
     collective: str | None

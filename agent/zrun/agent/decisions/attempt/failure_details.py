@@ -74,6 +74,7 @@ def build_failure(
         # Within a step, this would always be the step before, and so is left out.
         completed_step=(heartbeat.completed_step or None) if heartbeat and heartbeat.phase is not Phase.STEP else None,
         after_step=report.get("after_step"),
+        is_after_update=bool(report.get("is_after_update")),
         in_first_step=bool(report.get("in_first_step")),
         idle_after_step=report.get("idle_after_step"),
         sample=report.get("sample"),

@@ -26,6 +26,9 @@ def failed_in_step(job: Job, attempt: AttemptRecord, failure: Failure) -> bool:
         return False
     if not _may_come_from_batch(job, failure):
         return False
+    # A bad loss and a device error come from the passes, although they show only after the update.
+    if failure.is_after_update and failure.code not in {ErrorCode.BAD_LOSS, ErrorCode.DEVICE_ERROR}:
+        return False
 
     # If the step is already complete, the error came after its update. Prefer the failed node's own count, if it has
     # reported one in this attempt.
