@@ -15,6 +15,8 @@ from zrun.state.tensors.reader import CheckpointReader
 from zrun.state.tensors.values import decode, flatten_into
 from zrun.watch.objects.global_states import GlobalStates, current_states, device_generators, numpy_random
 from zrun.watch.objects.shards import Shard
+from zrun.watch.rank.context import armed_rank
+from zrun.watch.rank.set_up_seeds import SetUpSeeds
 
 
 def seed_step(seed: int, rank: int, step: int) -> None:
@@ -62,6 +64,8 @@ def apply(state: dict[str, Any]) -> list[str]:
         kind, keys, *rest = state["numpy"]
         numpy_state = kind, keys.tolist(), *rest
     GlobalStates((version, tuple(words.tolist()), gauss), state["torch"], numpy_state).apply()
+    if (rank := armed_rank()) is not None:
+        rank.part(SetUpSeeds).restored.update(("random", "numpy.random", "torch", "cuda"))
     return warnings
 
 

@@ -23,6 +23,8 @@ class SetUpSeeds:
         self._context = context
         self.seeds: dict[str, int] = {}
         """zrun's seed by module: "random", "numpy.random" and "torch". Empty if zrun has seeded nothing."""
+        self.restored: set[str] = set()
+        """The generators that are known to have got a saved state: those three, and "cuda"."""
         self._script_repeated_seed = False
         self._is_watching = False
 

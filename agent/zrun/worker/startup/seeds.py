@@ -6,6 +6,7 @@ There are two modes:
   on all ranks, so that they build the same model.
 - Otherwise the seed comes from the job's id and the rank. As under torchrun, ranks and jobs then draw different
   numbers. But the attempts of one job draw the same, so a random data split survives a restart.
+  resume_seeds.py keeps a resumed training from drawing them again.
 
 A line of a shell script gets the seed from its job's id even if it imports zrun, since it may only borrow a function
 from the training script. The ranks of such a line still share torch's seed.
@@ -33,6 +34,7 @@ from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
+from zrun.worker.startup.resume_seeds import ResumeSeeds
 from zrun.worker.startup.script_imports import imports_zrun
 
 _BEFORE_ANY_STEP: Final = -1
@@ -71,6 +73,8 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
     seeder.seed("random", random)
     for name in ("numpy.random", "torch"):
         when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
+    if rank.attempt > 1:
+        ResumeSeeds(rank, shares_torch_seed=lambda: seeder.is_for_api or bool(own_job)).install()
 
 
 def _own_job_file(rank: RankContext) -> Path:
@@ -116,7 +120,7 @@ class _Seeder:
         self._number = number
         """The rank from which the seeds are derived."""
         self._seed = seed
-        self._is_for_api = is_for_api
+        self.is_for_api = is_for_api
         """The script may create a Session, which has to know whether the script has seeded torch."""
         self._seeded: dict[str, tuple[Any, object]] = {}
         """Each generator's module, and what identifies the seed that it got here."""
@@ -134,7 +138,7 @@ class _Seeder:
 
         set_up = self._rank.part(SetUpSeeds)
         set_up.record(name, seed)
-        if name == "torch" and self._is_for_api:
+        if name == "torch" and self.is_for_api:
             set_up.watch_torch(module)
 
     def follow_rank(self) -> None:
@@ -147,7 +151,7 @@ class _Seeder:
     def switch(self, seed: int) -> None:
         """Use another seed, but leave alone every generator that the script may have seeded."""
         self._seed = seed
-        self._is_for_api = True
+        self.is_for_api = True
         for name, (module, identity) in [*self._seeded.items()]:
             if _identify(name, module) == identity:
                 self.seed(name, module)

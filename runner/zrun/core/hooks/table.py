@@ -1494,6 +1494,39 @@ _ON_REQUEST: Final = (
         layer=Layer.STATE,
     ),
     Feature(
+        "resume-seeds",
+        modules=("torch",),
+        installer=None,
+        without="an unseeded script that resumes by itself draws the random numbers of its first steps again",
+        hooks=(
+            Hook("utils.data.DataLoader.__iter__", "Seeds a script again that has loaded its checkpoint"),
+            *_hooks(
+                "get_rng_state set_rng_state random.get_rng_state random.set_rng_state cuda.get_rng_state "
+                "cuda.set_rng_state cuda.get_rng_state_all cuda.set_rng_state_all",
+                "Notes that a restarted script restores the generator",
+            ),
+        ),
+        layer=Layer.RESTART,
+    ),
+    Feature(
+        "resume-seeds-python",
+        modules=("random",),
+        installer=None,
+        without="`resume-seeds` leaves Python's generator alone",
+        hooks=_hooks("getstate setstate", "Notes that a restarted script restores the generator"),
+        needs=("resume-seeds",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
+        "resume-seeds-numpy",
+        modules=("numpy.random",),
+        installer=None,
+        without="`resume-seeds` leaves NumPy's generator alone",
+        hooks=_hooks("get_state set_state", "Notes that a restarted script restores the generator"),
+        needs=("resume-seeds",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "session-loader",
         modules=_LOADER,
         installer=None,

@@ -1,0 +1,82 @@
+"""A script that resumes by itself keeps the numbers of its set-up, and does not draw those of its first steps again."""
+
+import json
+
+import pytest
+
+SCRIPT = """
+import json, os, random, signal, sys
+import numpy, torch, torch.distributed as dist
+
+def draw():
+    return {"torch": torch.rand(()).item(), "python": random.random(), "numpy": numpy.random.rand()}
+
+dist.init_process_group("gloo")
+rank, attempt, kind = dist.get_rank(), os.environ["ZRUN_ATTEMPT"], sys.argv[1]
+if kind == "own":
+    random.seed(5)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+saved = [torch.load("last.pt", weights_only=False) if rank == 0 and os.path.exists("last.pt") else None]
+dist.broadcast_object_list(saved)
+saved = saved[0]
+seen = {"split": draw(), "orders": [], "steps": []}
+if saved:
+    model.load_state_dict(saved["model"])
+    if kind == "own":
+        torch.set_rng_state(saved["torch"])
+model = torch.nn.parallel.DistributedDataParallel(model)
+
+for epoch in range(saved["epoch"] if saved else 0, 2):
+    for batch in torch.utils.data.DataLoader(torch.arange(40.0), 20, shuffle=True):
+        seen["orders"].append(batch.tolist())
+        seen["steps"].append(draw())
+        with torch.random.fork_rng(enabled=kind != "own"):
+            model(batch[:, None]).sum().backward()
+        optimizer.step()
+    if epoch == 0 and rank == 0:
+        torch.save({"model": model.module.state_dict(), "epoch": 1, "torch": torch.get_rng_state()}, "last.pt")
+    print("SEEN", json.dumps(seen), flush=True)
+    dist.barrier()
+    if epoch == 1 and attempt == "1":
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def run(make_job, kind, **options):
+    job = make_job(f"train.py {kind}", **options)
+    (job.folder / "train.py").write_text(SCRIPT)
+    assert job.run() == 0, job.story()
+
+    def seen(attempt, rank=0):
+        lines = [line["msg"] for line in job.log_lines(attempt, rank) if line["msg"].startswith("SEEN ")]
+        return json.loads(lines[-1].removeprefix("SEEN "))
+
+    return seen
+
+
+def column(seen, name):
+    return [step[name] for step in seen["steps"]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shares_seed", [False, True])
+def test_each_rank_keeps_its_split_and_gets_new_numbers(make_job, shares_seed):
+    seen = run(make_job, "unseeded", nproc=2, extra="seed: 3\n" * shares_seed)
+    for rank in range(2):
+        before, after = seen(1, rank), seen(2, rank)
+        assert after["split"] == before["split"]
+        assert after["orders"][0] not in before["orders"]
+        for name in ("torch", "python", "numpy"):
+            assert set(column(after, name)).isdisjoint(column(before, name))
+    assert (column(seen(2, 0), "torch") == column(seen(2, 1), "torch")) == shares_seed
+    assert column(seen(2, 0), "python") != column(seen(2, 1), "python")
+
+
+@pytest.mark.long
+def test_a_generator_that_the_script_seeds_or_restores_is_left_alone(make_job):
+    seen = run(make_job, "own", nproc=1)
+    before, after = seen(1), seen(2)
+    assert (after["orders"], column(after, "torch")) == (before["orders"][2:], column(before, "torch")[2:])
+    assert column(after, "python") == column(before, "python")[:2]
+    assert set(column(after, "numpy")).isdisjoint(column(before, "numpy"))
