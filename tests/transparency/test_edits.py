@@ -11,11 +11,12 @@ from dataclasses import dataclass
 import pytest
 import torch
 
-COMMENT = ("It saves every ten steps", "It saves every tenth step")
+COMMENT = ("# each start writes it again", "# every start writes it again")
 REPAIR = ('["eror"]', '["error"]')
 TARGET = ("SLOPE = 1.0", "SLOPE = -3.0")
 RATE = ("RATE = 0.05", "RATE = 0.01")
 FOLDER = ('OUT = "out-a"', 'OUT = "out-b"')
+EDITED = "edited.py was edited while the job ran"
 FROM_DISK = "--set checkpoint.memory_every=off --set checkpoint.every=10steps"
 
 
@@ -37,15 +38,16 @@ class Case:
 
 # fmt: off
 CASES = [
-    Case("target", "plain", (TARGET,), "step 11 now has a loss of"),
-    Case("target-accelerate", "accelerate", (TARGET,), "step 11 now has a loss of"),
-    Case("target-session", "session", (TARGET,), "step 11 now has a loss of", FROM_DISK),
-    Case("rate-trainer", "trainer", (RATE,), "learning_rate was 0.05, not 0.01", "--max-restarts 3"),
-    Case("folder-trainer", "trainer", (FOLDER,), "the output folder was"),
-    Case("rate-lightning", "lightning", (RATE,), "lr of"),
-    Case("folder-lightning", "lightning", (FOLDER,), "the output folder was"),
-    Case("next-model", "plain --augment", (FOLDER, TARGET), "out-b/last.pt, which someone else", runs_next=True),
-    Case("next-model-session", "session", (FOLDER,), "out-b/model.pt, which someone else", runs_next=True),
+    Case("target", "plain", (TARGET,), EDITED),
+    Case("target-augmented", "plain --augment", (TARGET,), EDITED),
+    Case("target-accelerate", "accelerate", (TARGET,), EDITED),
+    Case("target-session", "session", (TARGET,), EDITED, FROM_DISK),
+    Case("rate-trainer", "trainer", (RATE,), EDITED, "--max-restarts 3"),
+    Case("folder-trainer", "trainer", (FOLDER,), EDITED),
+    Case("rate-lightning", "lightning", (RATE,), EDITED),
+    Case("folder-lightning", "lightning", (FOLDER,), EDITED),
+    Case("next-model", "plain --augment", (FOLDER, TARGET), EDITED, runs_next=True),
+    Case("next-model-session", "session", (FOLDER,), EDITED, runs_next=True),
     Case("comment", "plain", (COMMENT,)),
     Case("comment-augmented", "plain --augment", (COMMENT,)),
     Case("comment-own-generator", "plain --noise", (COMMENT,)),
@@ -55,8 +57,8 @@ CASES = [
     Case("comment-dated-trainer", "trainer --dated", (COMMENT,)),
     Case("comment-random-folder-trainer", "trainer --random-folder", (COMMENT,), options="--max-restarts 1"),
     Case("comment-lightning", "lightning", (COMMENT,)),
-    Case("repair", "plain --broken-evaluation", (REPAIR,)),
-    Case("repair-augmented", "plain --augment --broken-evaluation", (REPAIR,)),
+    Case("repair", "plain --broken-evaluation", (REPAIR,), options="--allow-changed code"),
+    Case("repair-augmented", "plain --augment --broken-evaluation", (REPAIR,), options="--allow-changed code"),
 ]
 # fmt: on
 
@@ -110,7 +112,7 @@ def test_a_restart_does_not_take_the_next_experiment(sides, case):
     (verdict,) = zrun.verdicts()
     assert len(verdict["attempts"]) == len(case.faults) + 1
     assert case.evidence in verdict["reason"]
-    assert "code-changed" in console
+    assert "code-changed" not in console
     if not case.evidence:
         assert "resumed at step" in console
     elif case.name in ("target", "next-model", "rate-trainer"):

@@ -1,4 +1,4 @@
-"""Keeps the *record* of a rank's source files and settings, from which the next attempt learns what was edited.
+"""Keeps the *record* of a rank's source files and settings, by which a repeated command recognizes its run.
 
 The record is a JSON file in the run directory, which maps each of those files to its digest.
 
@@ -24,13 +24,13 @@ from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.watch.process.own_modules import file_of, is_user_module
 
-_MAX_SETTINGS_BYTES: Final = 1 << 20
+MAX_SETTINGS_BYTES: Final = 1 << 20
 _MOST_OF_ONE_SUFFIX: Final = 64
 """A script that opens more is loading its data, or writing a series."""
 _MOST_SUFFIXES: Final = 32
 
 
-class _FirstFiles:
+class FirstFiles:
     """Holds the first few files of each suffix, so that a data set does not crowd out the settings read after it."""
 
     def __init__(self) -> None:
@@ -64,8 +64,8 @@ class Sources:
         self._run = RunFolder(record.parents[1])  # the record is RUN/audit/sources-RANK.json
         self._below_workdir = os.path.join(Path.cwd(), "")  # noqa: PTH118 - with a final slash
         self._named = set(map(_absolute, named))
-        self._read_files = _FirstFiles()
-        self._written_files = _FirstFiles()
+        self._read_files = FirstFiles()
+        self._written_files = FirstFiles()
         self._marked: set[str] = set()
         self._digests: dict[str, str] = {}
         self._seen_modules: set[str] = set()
@@ -107,7 +107,7 @@ class Sources:
             return  # it was read before, or is one of very many, whose edits then go unreported
         with suppress(OSError):
             path = Path(file)
-            is_small_file = path.is_file() and path.stat().st_size <= _MAX_SETTINGS_BYTES
+            is_small_file = path.is_file() and path.stat().st_size <= MAX_SETTINGS_BYTES
             if is_small_file and b"\0" not in path.read_bytes():  # a text file has no null bytes
                 self.add([file])
 

@@ -1,8 +1,8 @@
-"""Detects edits to the user's source files and settings between two attempts of a job.
+"""Reports the edits with which an attempt begins, and keeps the digests by which a repeated command finds its run.
 
-The first rank of each node keeps a *record* in the run directory, which maps each file to its digest. Before the script
-runs, `watch` compares the previous attempt's record with the files, and reports each edit. While the script runs, a
-`Sources` object adds to the record the modules that it imports, and the settings files that it reads.
+The first rank of each node keeps a *record* in the run directory, which maps each file to its digest. While the script
+runs, a `Sources` object adds to it the modules that it imports, and the settings files that it reads. The edits come
+from the job's input record (edits/), or from these digests if an earlier release has stored the run.
 
 A script may also read a file that it rewrites itself, such as progress.json. That is no edit by the user, so every rank
 marks the files that it writes, and the next attempt ignores their changes.
@@ -11,16 +11,15 @@ marks the files that it writes, and the next attempt ignores their changes.
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
+from zrun.restart.edits import hooks as edit_hooks
 from zrun.restart.source_record import Sources
 from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.watch.rank.context import RankContext
-
-_ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
 
 _on_first_rank: list[Sources] = []
 """Holds this process's `Sources` if it is the first rank of its node, and is empty otherwise."""
@@ -37,8 +36,7 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
     """
     if not env.get(env.RUN_DIR) or rank.heartbeat is None:
         return
-    # Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`.
-    named_files = [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
+    named_files = edit_hooks.list_named_files(arguments)
     # Each rank may create many files of its own, such as shards, so only rank 0 marks those that are new.
     rank_sources = Sources(_locate(rank), named_files, marks_new_files=rank.rank == 0)
     # This comes first, or it would take what the other listeners write for files of the script.
@@ -48,13 +46,16 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         return
 
     edited = rank_sources.detect_edited_files()
+    if (changes := edit_hooks.edits_of(rank).changes) is not None:
+        # A script that rewrites a module which it is running gets its restart, and a warning.
+        edited = [*changes.files, *filter(changes.written.__contains__, edited)]
     _edited[:] = edited
     edits_of(rank).record_start(edited)
     if "code" not in rank.settings.allow_changed:
         for file in edited:
             FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)
     # Scripts and settings files on the command line are recorded at once, whether or not Python opens them.
-    rank_sources.add(name for name in named_files if name.endswith(_ARGUMENT_SUFFIXES))
+    rank_sources.add(name for name in named_files if name.endswith(edit_hooks.ARGUMENT_SUFFIXES))
     rank.pollers.append(rank_sources.poll)
     _on_first_rank[:] = [rank_sources]
 

@@ -21,7 +21,7 @@ from zrun.core.moves import Move, possible_moves
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
 
-_RECORDS: Final = ("node-*/saved-work.jsonl", "audit/**/*.json", "launch-*.json", "verdict.json")
+_RECORDS: Final = ("node-*/saved-work.jsonl", "node-*/inputs.jsonl", "audit/**/*.json", "launch-*.json", "verdict.json")
 """The files whose paths decide what a resume reads, compares, moves aside or deletes."""
 _PLACE: Final = "moved-to"
 """The file that has the run's path, once the records have been rewritten for another one than it began with."""

@@ -81,7 +81,12 @@ class FileEvent:
 
 def is_the_scripts(path: str) -> bool:
     """Return False for zrun's own files, and for those of caches and of the system."""
-    return not path.startswith(list_own_folders()) and not _NOT_THE_SCRIPTS.search(path)
+    return not path.startswith(list_own_folders()) and not is_cache(path)
+
+
+def is_cache(path: str) -> bool:
+    """Whether the file belongs to a cache, or to the system."""
+    return _NOT_THE_SCRIPTS.search(path) is not None
 
 
 def list_own_folders() -> tuple[str, ...]:

@@ -41,6 +41,21 @@ def is_user_module(name: str) -> bool:
     return not _is_installed(file, package)
 
 
+def is_user_file(path: str) -> bool:
+    """Like `is_user_module`, for the absolute path of a module that need not be in sys.modules."""
+    if _is_installed(path, "") or path.startswith(_list_own_folders()):
+        return False
+    roots = (f"{entry.rstrip('/')}/" for entry in sys.path if isinstance(entry, str))
+    packages = (path[len(root) :].partition("/")[0].partition(".")[0] for root in roots if path.startswith(root))
+    return not any(_is_installed(path, package) for package in packages)
+
+
+def _list_own_folders() -> tuple[str, ...]:
+    """The folders of zrun and torch, which may run from a source checkout."""
+    folders = (folder for name in ("zrun", "torch") for folder in _attributes(name).get("__path__", ()))
+    return tuple(f"{folder}/" for folder in folders)
+
+
 def is_user_package(name: str) -> bool:
     """Whether a top-level name is the user's. It may also be a folder without `__init__.py`."""
     # Such a folder is a namespace package: it has no `__file__`, and its `__path__` is of a private class of importlib.

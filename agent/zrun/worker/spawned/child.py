@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 # The features of the hook table that count steps and track saves.
 _TRACKING_FEATURES: Final = (
     "checkpoint-tracking",
+    "edited-files",
     "resume-option",
     "steps",
     "grad-scaler",

@@ -8,7 +8,14 @@ and with the arguments of `_enter` in the global variable `ARGUMENTS`.
 import sys
 
 
-def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_save: bool) -> None:
+def _enter(
+    path: list[str],
+    shadowing_dirs: list[str],
+    start: bytes | None,
+    may_save: bool,
+    may_join: bool,
+    inheritance: bytes | None,
+) -> None:
     """Install zrun's hooks in the worker, and leave its sys.path as it was.
 
     Args:
@@ -16,6 +23,8 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
         shadowing_dirs: The user's folders that have files named like standard modules.
         start: A pickled WorkerStart, if zrun is to watch this worker from its start.
         may_save: Whether the worker may write checkpoints, which zrun must then follow.
+        may_join: Whether it may join a process group. A loader's worker does not.
+        inheritance: A pickled Inheritance, if the worker is to record the modules and settings that it uses.
 
     """
     original_path = sys.path[:]
@@ -25,7 +34,6 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
 
         from zrun.core import env
         from zrun.watch.process import own_modules
-        from zrun.worker.spawned import joining
 
         if start is not None:
             from zrun.worker.spawned.child import set_up
@@ -33,13 +41,20 @@ def _enter(path: list[str], shadowing_dirs: list[str], start: bytes | None, may_
             set_up(pickle.loads(start))  # noqa: S301 - from the parent, like all of the worker's arguments
 
         # This variable allows the worker to become a rank of the job, if it later joins a process group.
-        if env.get(env.INVITATION):
+        if may_join and env.get(env.INVITATION):
+            from zrun.worker.spawned import joining
+
             joining.watch()
 
         if may_save:
             from zrun.restart.child_saves.hooks import install_in_spawned_child
 
             install_in_spawned_child()
+
+        if inheritance is not None:
+            from zrun.restart.edits import hooks
+
+            hooks.install_in_spawned_child(pickle.loads(inheritance))  # noqa: S301
 
         # zrun has imported the standard modules, but the script's `import random` must still find the user's file.
         # `prefer_users_modules` arranges that for the first folder on the path.

@@ -25,6 +25,7 @@ from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host import atomic_files, procfs
+from zrun.restart.edits import hooks as edit_hooks
 from zrun.watch.process import own_modules, script_children
 from zrun.watch.process.script_children import Worker
 from zrun.watch.rank.context import RankContext
@@ -127,9 +128,18 @@ class _RunsOnUnpickling:
     """The user's folders that have files named like standard modules."""
     pickled_start: bytes | None
     may_save: bool
+    may_join: bool
+    pickled_inheritance: bytes | None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        arguments = (self.search_path, self.shadowing_dirs, self.pickled_start, self.may_save)
+        arguments = (
+            self.search_path,
+            self.shadowing_dirs,
+            self.pickled_start,
+            self.may_save,
+            self.may_join,
+            self.pickled_inheritance,
+        )
         return runpy.run_path, (_ENTRY, {"ARGUMENTS": arguments}, "__zrun_worker__")
 
 
@@ -139,11 +149,17 @@ def install_preparation(patches: Patches, _rank: RankContext) -> None:
     def preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         data = original(*args, **kwargs)
         worker_start = _starting.worker
-        if worker_start is not None or _starting.may_save or _starting.may_join:
-            pickled_start = None if worker_start is None else pickle.dumps(worker_start)
+        inheritance = edit_hooks.describe_for_child()
+        is_followed = worker_start is not None or _starting.may_save or _starting.may_join
+        if is_followed or inheritance is not None:
             # multiprocessing ignores this key, but the new process has to unpickle its value.
             data["zrun"] = _RunsOnUnpickling(
-                own_modules.OWN_PATH, own_modules.shadowing_dirs, pickled_start, _starting.may_save
+                own_modules.OWN_PATH,
+                own_modules.shadowing_dirs,
+                None if worker_start is None else pickle.dumps(worker_start),
+                may_save=_starting.may_save,
+                may_join=is_followed,
+                pickled_inheritance=None if inheritance is None else pickle.dumps(inheritance),
             )
         return data
 

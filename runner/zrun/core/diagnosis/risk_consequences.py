@@ -14,6 +14,7 @@ CONSEQUENCES: Final = {
     "another-training": "the command cannot continue its earlier run",
     "unfinished-training": "a new run could overwrite an unfinished one",
     "training-repeated": "a restart would repeat the training",
+    "files-edited": "a restart would run other code or settings",
     "edited-training": "the restart would run another training",
     # Saved work is lost.
     "checkpoint-destroyed": "the saved progress is lost",

@@ -20,6 +20,8 @@ TRAINING_REPEATED: Final = "training-repeated"
 """Always ends the job: a restart starts over, although the script had saved its weights just before its own error."""
 EDITED_TRAINING: Final = "edited-training"
 """Always ends the job: an automatic restart runs edited files, and has turned out to be another training."""
+FILES_EDITED: Final = "files-edited"
+"""Always ends the job: an automatic restart would run edited or deleted files. None of the script has run."""
 DAMAGING_RESTART: Final = frozenset({TRAINING_REPEATED, EDITED_TRAINING})
 """When zrun ends a restart for one of these, it puts back the files that the restart has replaced or deleted."""
 PUT_BACK: Final = "files-put-back"

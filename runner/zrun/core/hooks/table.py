@@ -224,6 +224,18 @@ _PYTHON: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "edited-files",
+        modules=("os",),
+        installer="restart.edits.hooks:install",
+        without="an automatic restart runs edited files",
+        hooks=_hooks(
+            "exec open os.rename os.remove shutil.rmtree shutil.copyfile",
+            "Records the modules and settings that the job uses, and the files that it writes",
+            Kind.AUDIT,
+        ),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "set-up-files",
         modules=("os",),
         installer="restart.set_up_files.hooks:install",

@@ -11,6 +11,7 @@ from zrun.core.diagnosis.risks import (
     CHECKPOINT_DESTROYED,
     DIFFERING_PART,
     EDITED_TRAINING,
+    FILES_EDITED,
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
     ONLY_REPORTED,
@@ -36,8 +37,9 @@ _FATAL = {
     UNFINISHED_TRAINING: "its training has an unfinished run",
     TRAINING_REPEATED: "the restart would repeat the training",
     EDITED_TRAINING: "the files have been edited for another training",
+    FILES_EDITED: "the files have been edited",
 }
-_OF_NO_RESUME = (ANOTHER_TRAINING, UNFINISHED_TRAINING, TRAINING_REPEATED, EDITED_TRAINING)
+_OF_NO_RESUME = (ANOTHER_TRAINING, UNFINISHED_TRAINING, TRAINING_REPEATED, EDITED_TRAINING, FILES_EDITED)
 """These end the job in the place of a resume, so they are not listed among the risks of its resumes."""
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.diagnosis.outage import Outage
-from zrun.core.diagnosis.risks import NOT_PUT_BACK, PUT_BACK, TRAINING_REPEATED
+from zrun.core.diagnosis.risks import FILES_EDITED, NOT_PUT_BACK, PUT_BACK, TRAINING_REPEATED
 from zrun.core.states import FaultClass
 from zrun.decisions.job.recovery.error_patterns import Occurrence, is_script_exception
 from zrun.decisions.job.recovery.requests import asks_for_restarts
@@ -97,8 +97,11 @@ def _is_own(occurrence: Occurrence) -> bool:
 
 
 def find_unrepeated_incident(job: Job) -> Incident | None:
-    """Return the late error's incident, if the latest attempt was ended because it would have started over."""
+    """Return the incident behind a restart that was ended because it would start over, or run edited files."""
     attempt = job.latest_attempt
+    if attempt is not None and attempt.fatal_risk is not None and attempt.fatal_risk.code == FILES_EDITED:
+        incident = job.attempts[-2].incident if len(job.attempts) > 1 else None
+        return None if incident is None else job.incidents[incident - 1]
     if attempt is None or attempt.late_error is None or attempt.fatal_risk is None:
         return None
     return job.incidents[attempt.late_error.incident - 1] if attempt.fatal_risk.code == TRAINING_REPEATED else None

@@ -1,0 +1,12 @@
+"""Keeps an automatic restart from running files that were edited or deleted while the job ran.
+
+An *input* is one of the user's modules, or a settings file. The job's *input record* has a version of each, from all
+ranks and workers.
+
+    hooks.py        checks the inputs before the script runs, and passes its file operations to the recorder
+    recorder.py     adds what one process reads and writes to the record
+    selection.py    says which files are inputs
+    record.py       stores the record
+    comparison.py   finds the edits that one node has
+    versions.py     says whether a change of one file is an edit
+"""

@@ -1,0 +1,95 @@
+"""Compares one node's files with the input record.
+
+Nodes may have files of their own under one path, so a node answers for the inputs that it has read itself, and for
+those of the node whose place it takes. A file that cannot be read is no edit.
+"""
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from zrun.core.storage import reads
+from zrun.restart.edits import record, versions
+from zrun.restart.edits.record import Entry
+from zrun.restart.edits.versions import InputVersion
+
+
+@dataclass(slots=True)
+class InputChanges:
+    edited: list[str] = field(default_factory=list)
+    deleted: list[str] = field(default_factory=list)
+    unreadable: list[str] = field(default_factory=list)
+    written: set[str] = field(default_factory=set)
+    """The files that the job has written, which were not compared."""
+
+    @property
+    def files(self) -> list[str]:
+        return [*self.edited, *self.deleted]
+
+
+def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int) -> InputChanges:
+    """Compare with what the attempt `requested` and its automatic restarts have read. `place` is the node's rank."""
+    written = record.list_written(entries)
+    readings: dict[str, list[Entry]] = {}
+    places = set()
+    for entry in entries:
+        if entry["event"] == record.READ and entry["requested"] == requested:
+            readings.setdefault(entry["file"], []).append(entry)
+            places.add(entry["place"])
+
+    changes = InputChanges(written=written)
+    for file, of_file in sorted(readings.items()):
+        expected = _choose_versions(of_file, node, place, places)
+        if not expected or file in written:
+            continue
+        try:
+            compare = partial(_differs_from_all, file, expected)
+            # One retry is enough to tell that the storage fails. A pause for each file would only delay the restart.
+            is_edited = compare() if changes.unreadable else reads.retry(compare)
+        except reads.ABSENT:
+            if _was_deleted(file, of_file, node) and os.path.realpath(file) not in written:
+                changes.deleted.append(file)
+        except OSError:
+            changes.unreadable.append(file)
+        else:
+            if is_edited and os.path.realpath(file) not in written:
+                changes.edited.append(file)
+    return changes
+
+
+def _differs_from_all(file: str, expected: set[InputVersion]) -> bool:
+    return all(versions.is_edited(file, version) for version in expected)
+
+
+def _choose_versions(readings: Sequence[Entry], node: str, place: int, places: set[int]) -> set[InputVersion]:
+    """Return the versions that the node's file may have, or none if the record does not tell.
+
+    In one attempt, a node's first reading counts, since a worker may import a module long after an edit. A later
+    attempt has passed the comparison, so its reading replaces that: its set-up may have generated the file anew.
+    """
+    by_node: dict[str, Entry] = {}
+    for entry in readings:
+        if entry["node"] not in by_node or entry["attempt"] > by_node[entry["node"]]["attempt"]:
+            by_node[entry["node"]] = entry
+    if own := by_node.get(node):
+        return {_version_of(entry) for entry in by_node.values() if entry is own or entry["attempt"] > own["attempt"]}
+
+    readers = {entry["place"] for entry in readings}
+    if place not in readers and readers != places:
+        return set()
+    last_attempt = max(entry["attempt"] for entry in by_node.values())
+    latest = {_version_of(entry) for entry in by_node.values() if entry["attempt"] == last_attempt}
+    return latest if len(latest) == 1 else set()  # otherwise each node has its own
+
+
+def _version_of(entry: Entry) -> InputVersion:
+    return InputVersion(entry["size"], entry["digest"], entry["tree"])
+
+
+def _was_deleted(file: str, readings: Sequence[Entry], node: str) -> bool:
+    if all(entry["is_new"] for entry in readings):
+        return False  # such as a temporary file of native code, or a part of a checkpoint
+    # A new node may have its copy of the code in another folder.
+    return any(entry["node"] == node for entry in readings) or os.path.isdir(Path(file).parent)  # noqa: PTH112

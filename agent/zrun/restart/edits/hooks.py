@@ -1,0 +1,269 @@
+"""Compares the job's inputs with their record before the script runs, and then records what the process uses."""
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final
+
+from zrun.core import env
+from zrun.core.diagnosis.risks import FILES_EDITED
+from zrun.core.guard import Guard
+from zrun.core.hooks.patches import Patches, acquire, is_on
+from zrun.core.storage import reads
+from zrun.core.strings.commands import quote_command
+from zrun.core.strings.formatting import format_list
+from zrun.restart.edits import record
+from zrun.restart.edits.comparison import InputChanges, find_changes
+from zrun.restart.edits.record import Entry
+from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
+from zrun.restart.edits.selection import InputSelection, absolute
+
+if TYPE_CHECKING:
+    from zrun.watch.rank.context import RankContext
+
+_FEATURE: Final = "edited-files"
+ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
+"""Such a file on the command line is an input, whether or not Python opens it."""
+_COPIERS: Final = frozenset({"shutil", "tarfile", "zipfile", "wandb.sdk.lib.hashutil"})
+"""The modules that open a file only to copy, archive or upload it."""
+_IMPORTERS: Final = frozenset({"importlib._bootstrap_external", "_frozen_importlib_external"})
+"""A module is recorded when it runs, and must not use up the room for settings files before that."""
+_OPENERS: Final = ("zrun.", "torch._dynamo.", "pathlib")
+"""The modules whose frames lie between the code that opens a file and the listener."""
+_HINT: Final = (
+    "undo the change, unless it is meant for this job too; then run {resume}. "
+    "With --allow-changed code, restarts take the files as they are"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Inheritance:
+    """What a spawned process needs to go on with its parent's recording."""
+
+    origin: ProcessOrigin
+    named: frozenset[str]
+    roots: tuple[str, ...]
+    is_set_up: bool
+    reads_settings: bool
+
+
+class _Steps:
+    """Knows whether the training has begun. A child without steps of its own keeps its parent's answer."""
+
+    rank: "RankContext | None" = None
+    has_stepped = False
+
+    def is_set_up(self) -> bool:
+        if not self.has_stepped and self.rank is not None and self.rank.heartbeat is not None:
+            self.has_stepped = bool(self.rank.heartbeat.completed_step())
+        return not self.has_stepped
+
+
+_steps: Final = _Steps()
+
+
+class _Listener(threading.local):
+    """Translates Python's audit events for the recorder. Only `_is_busy` differs between threads."""
+
+    _is_busy = False
+
+    def __init__(self, recorder: InputRecorder, *, reads_settings: bool) -> None:
+        self.recorder = recorder
+        self.reads_settings = reads_settings
+
+    def on_event(self, event: str, args: tuple[Any, ...]) -> None:
+        if self._is_busy:  # the recorder's own read
+            return
+        self._is_busy = True
+        try:
+            self._pass_on(event, args)
+        finally:
+            self._is_busy = False
+
+    def _pass_on(self, event: str, args: tuple[Any, ...]) -> None:
+        recorder = self.recorder
+        if event == "exec":
+            if getattr(args[0], "co_name", "") == "<module>" and args[0].co_filename.endswith(".py"):
+                recorder.note_executed(args[0].co_filename)
+            return
+        if not isinstance(args[0], str | bytes | os.PathLike):  # such as a file descriptor
+            return
+
+        name = os.fsdecode(args[0])
+        if name.startswith(recorder.origin.node_dir):  # such as the record, which another thread writes
+            return
+        if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
+            recorder.note_written(name, is_set_up=_steps.is_set_up())
+        elif event == "open":
+            may_be_settings = self.reads_settings and not name.endswith(".pyc") and _steps.is_set_up()
+            if may_be_settings and _find_opener() not in _COPIERS | _IMPORTERS:
+                recorder.note_read(name)
+        elif event == "shutil.copyfile":
+            if isinstance(args[1], str | bytes | os.PathLike):
+                recorder.note_copied(name, os.fsdecode(args[1]))
+        elif event == "os.rename":
+            recorder.note_removed(name)
+            recorder.note_removed(os.fsdecode(args[1]))
+            recorder.note_written(os.fsdecode(args[1]), is_set_up=_steps.is_set_up())
+        elif len(args) == 1 or args[1] in (None, -1):  # otherwise the name is relative to a descriptor
+            recorder.note_removed(name)
+
+
+_listeners: list[_Listener] = []
+"""Holds this process's listener, once its script has begun."""
+
+
+def _find_opener() -> object:
+    """Return the name of the module whose code opens the file."""
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_OPENERS):
+        frame = frame.f_back
+    return None if frame is None else frame.f_globals.get("__name__")
+
+
+def install(patches: Patches, rank: "RankContext | None") -> None:
+    _steps.rank = rank
+
+    def on_event(event: str, args: tuple[Any, ...]) -> None:
+        if _listeners:
+            _listeners[0].on_event(event, args)
+
+    patches.on_audit_events(on_event)
+
+
+def _after_fork() -> None:
+    if _listeners:
+        _listeners[0].recorder.after_fork()
+
+
+os.register_at_fork(before=_steps.is_set_up, after_in_child=_after_fork)
+
+
+def describe_for_child() -> Inheritance | None:
+    if not _listeners:
+        return None
+    listener = _listeners[0]
+    selection = listener.recorder.selection
+    return Inheritance(
+        listener.recorder.origin, selection.named, selection.roots, _steps.is_set_up(), listener.reads_settings
+    )
+
+
+def install_in_spawned_child(parent: Inheritance) -> None:
+    _steps.has_stepped = not parent.is_set_up
+    recorder = InputRecorder(parent.origin, InputSelection(parent.named, parent.roots))
+    _listeners[:] = [_Listener(recorder, reads_settings=parent.reads_settings)]
+    # A worker that may train has the hooks already.
+    if _steps.rank is None and (patches := acquire(_FEATURE)):
+        install(patches, None)
+
+
+class Edits:
+    """A rank's comparison of its node's files with the record."""
+
+    def __init__(self, rank: "RankContext") -> None:
+        self.changes: InputChanges | None = None
+        """None if there is no record to compare with, as in a run that an earlier release has stored."""
+        self._rank = rank
+        self._entries: list[Entry] = []
+
+    @property
+    def is_automatic_restart(self) -> bool:
+        return 0 < self._rank.settings.requested_attempt < self._rank.attempt
+
+    @property
+    def _is_on(self) -> bool:
+        return bool(env.get(env.ATTEMPT_DIR)) and self._rank.heartbeat is not None and is_on(_FEATURE)
+
+    def check(self, _arguments: Sequence[str] = ()) -> None:
+        """End an automatic restart whose inputs have changed. Call before the script is even opened."""
+        from zrun.restart.verify.results import end_job  # a spawned worker has no need of it
+
+        rank = self._rank
+        if not self._is_on or rank.attempt <= 1:
+            return
+        must_be_equal = False
+        with Guard("the search for edited files", rank.warn):
+            must_be_equal = self._compare()
+            if self.changes is not None and self.changes.files:
+                # A faster rank may have begun, and have generated a file anew. It has then said so in the record.
+                must_be_equal = self._compare()
+        if self.changes is None or "code" in rank.settings.allow_changed:
+            return
+        if self.changes.unreadable:
+            rank.warn(f"zrun could not read {format_list(self.changes.unreadable, 3)} to look for an edit")
+        if must_be_equal and self.changes.files:
+            hint = _HINT.format(resume=quote_command("resume", env.get(env.JOB)))
+            end_job(rank, FILES_EDITED, _describe(self.changes), hint)
+
+    def _compare(self) -> bool:
+        """Set `changes`. Return whether this attempt is an automatic restart of the one that it was compared with."""
+        origin = self._locate()
+        node_dir = Path(origin.node_dir)
+        self.changes = None
+        try:
+            self._entries = reads.retry(partial(record.read_all, node_dir.parent))
+        except OSError as error:
+            self._rank.warn(f"zrun could not look for edited files: {error}")
+            return False
+        requested = max((entry["requested"] for entry in self._entries if entry["attempt"] < origin.attempt), default=0)
+        if not requested:
+            return False
+
+        for entry in self._entries:
+            if (entry["event"], entry["attempt"], entry["node"]) == (record.STARTED, origin.attempt, node_dir.name):
+                # The node's scripts have begun.
+                self.changes = InputChanges(edited=entry["edited"], written=record.list_written(self._entries))
+                return False
+        self.changes = find_changes(self._entries, requested, node_dir.name, origin.place)
+        return requested == origin.requested
+
+    def begin(self, arguments: Sequence[str]) -> None:
+        """Start recording. Call just before the script runs."""
+        if not self._is_on:
+            return
+        named = [absolute(name) for name in list_named_files(arguments)]
+        roots = [absolute("."), *([] if arguments[0] == "-m" else [str(Path(named[0]).parent)])]
+        recorder = InputRecorder(self._locate(), InputSelection(named, roots))
+        recorder.learn(self._entries)
+        recorder.add(record.STARTED, at=time.time(), edited=self.changes.files if self.changes else [])
+        # With `-m`, the module is recorded when it runs. A script need not end in `.py`.
+        for file in named:
+            if file.endswith(ARGUMENT_SUFFIXES) or (file == named[0] and arguments[0] != "-m"):
+                recorder.note_read(file)
+        self._rank.join_listeners.insert(0, lambda: recorder.move_to(self._locate()))
+        _steps.has_stepped = False
+        _listeners[:] = [_Listener(recorder, reads_settings=is_on("settings-files"))]
+
+    def _locate(self) -> ProcessOrigin:
+        return ProcessOrigin(
+            node_dir=str(Path(env.get(env.ATTEMPT_DIR)).parent),
+            place=int(env.of_rank("GROUP_RANK") or 0),
+            attempt=self._rank.attempt,
+            requested=self._rank.settings.requested_attempt or self._rank.attempt,
+        )
+
+
+def list_named_files(arguments: Sequence[str]) -> list[str]:
+    """Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`."""
+    return [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
+
+
+def _describe(changes: InputChanges) -> str:
+    kinds = {"edited": changes.edited, "deleted": changes.deleted}
+    parts = [
+        f"{format_list(files, 3)} {'was' if len(files) == 1 else 'were'} {verb}"
+        for verb, files in kinds.items()
+        if files
+    ]
+    return f"{' and '.join(parts)} while the job ran"
+
+
+def edits_of(rank: "RankContext") -> Edits:
+    return rank.part(Edits)

@@ -1,0 +1,202 @@
+"""Adds the inputs that one process reads to the record, and the files that it writes, whose changes are no edits."""
+
+import math
+import os
+import stat
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from zrun.core.host.storage_thread import StorageThread
+from zrun.restart.edits import record, versions
+from zrun.restart.edits.record import Entry
+from zrun.restart.edits.selection import InputSelection, absolute
+from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
+
+_MOST_UNREAD: Final = 1000
+"""The limit for files that this process writes although no process of its node has read them."""
+_MOST_COPIES: Final = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessOrigin:
+    """Where and when a process runs. It holds only built-in types, so that a spawned worker can unpickle it."""
+
+    node_dir: str
+    place: int
+    """The node's rank."""
+    attempt: int
+    requested: int
+
+
+class InputRecorder:
+    """A forked child goes on with its copy. The caller must not pass on the recorder's own file operations."""
+
+    def __init__(self, origin: ProcessOrigin, selection: InputSelection) -> None:
+        self.origin = origin
+        self.selection = selection
+        self._seen: set[str] = set()
+        """The inputs that this process has dealt with."""
+        self._settings = FirstFiles()
+        self._originals: dict[str, str] = {}
+        """The source of each copy that the process has made."""
+        self._unread_counts = {False: 0, True: 0}
+        """By whether the file existed, so that a series of new files does not crowd out a rewritten one."""
+        self._own_entries: list[Entry] = []
+        self._unwritten: list[Entry] = []
+
+        # What is known of the record, which the node's other processes extend too
+        self._offset = 0
+        self._job_began_at = math.inf
+        self._inputs: set[str] = set()
+        self._folders: set[str] = set()
+        """The folders above the inputs."""
+        self._written: set[str] = set()
+        self._digests: dict[str, str] = {}
+        """Of the inputs that this node has read in this attempt."""
+        self._trees: dict[str, str] = {}
+        """By the digest of the content."""
+        self.after_fork()
+
+    def after_fork(self) -> None:
+        self._lock = threading.RLock()
+        self._storage: StorageThread | None = None
+        self._unwritten = []
+
+    def learn(self, entries: Sequence[Entry]) -> None:
+        node = Path(self.origin.node_dir).name
+        for entry in entries:
+            if entry["event"] == record.STARTED:
+                self._job_began_at = min(self._job_began_at, entry["at"])
+            elif entry["event"] == record.WRITTEN:
+                self._written.add(entry["file"])
+            elif entry["event"] == record.READ:
+                self._trees[entry["digest"]] = entry["tree"]
+                if entry["attempt"] == self.origin.attempt and entry.get("node", node) == node:
+                    self._digests.setdefault(entry["file"], entry["digest"])
+                self._add_input(entry["file"])
+
+    def _add_input(self, file: str) -> None:
+        if file not in self._inputs:
+            self._inputs.add(file)
+            self._folders.update(map(str, Path(file).parents))
+
+    def move_to(self, origin: ProcessOrigin) -> None:
+        """Continue in another job, and record there what is known so far."""
+        with self._lock:
+            if self._storage is not None:
+                self._storage.finish()
+            self.origin = origin
+            self._offset = 0
+            entries = self._own_entries
+            self._own_entries = []
+            for entry in entries:
+                self.add(**entry)
+
+    # Reading
+
+    def note_executed(self, name: str) -> None:
+        """Call when the code of a module begins to run."""
+        self._note_input(absolute(name), is_module=True)
+
+    def note_read(self, name: str) -> None:
+        """Call when the set-up opens a file in order to use its content."""
+        self._note_input(absolute(name), is_module=False)
+
+    def note_copied(self, source: str, target: str) -> None:
+        """A file that is merely copied is no input. It becomes one if the job uses the copy."""
+        if len(self._originals) < _MOST_COPIES and self.selection.may_be_input(original := absolute(source)):
+            self._originals[absolute(target)] = original
+
+    def _note_input(self, file: str, *, is_module: bool) -> None:
+        if (original := self._originals.pop(file, None)) is not None:
+            self._note_input(original, is_module=is_module)
+        if file in self._seen or not self.selection.may_be_input(file):
+            return
+        with self._lock, suppress(OSError):
+            status = os.stat(file)  # noqa: PTH116
+            if not stat.S_ISREG(status.st_mode):
+                return
+            is_certain = is_module or file in self.selection.named
+            if not is_module and (
+                status.st_size > MAX_SETTINGS_BYTES or not (is_certain or self._settings.admit(file))
+            ):
+                return
+            content = Path(file).read_bytes()
+            self._seen.add(file)
+            if b"\0" not in content:  # a text file has no null bytes
+                self._add_version(file, content, status.st_mtime)
+
+    def _add_version(self, file: str, content: bytes, modified_at: float) -> None:
+        self._catch_up()
+        if file in self._digests or file in self._written:
+            return
+        digest = versions.digest_of(content)
+        if tree := self._trees.get(digest):  # parsing takes far longer than hashing
+            version = versions.InputVersion(len(content), digest, tree if file.endswith(".py") else "")
+        else:
+            version = versions.describe(file, content)
+        self.add(record.READ, file=file, **asdict(version), is_new=modified_at > self._job_began_at)
+
+    # Writing
+
+    def note_written(self, name: str, *, is_set_up: bool) -> None:
+        """Call before the process opens a file for writing, or renames another one to it."""
+        file = absolute(name)
+        if file in self._written or not self.selection.may_be_input(file):
+            return
+        with self._lock:
+            if file not in self._inputs:
+                # Another process may have read the file, or may do so in its set-up.
+                exists = os.path.lexists(file)
+                if not (exists or is_set_up or file.endswith(".py")):
+                    return
+                self._unread_counts[exists] += 1
+                if self._unread_counts[exists] > _MOST_UNREAD:
+                    return
+            for spelling in sorted({file, os.path.realpath(file)}):
+                self.add(record.WRITTEN, file=spelling)
+
+    def note_removed(self, name: str) -> None:
+        """Call before the process deletes, moves or replaces a file, a link or a folder."""
+        path = absolute(name)
+        with self._lock:
+            if path in self._inputs or path in self._folders:
+                gone = {file for file in self._inputs if file == path or file.startswith(f"{path}/")}
+                for file in sorted(gone - self._written):
+                    self.add(record.WRITTEN, file=file)
+
+    # The record
+
+    def add(self, event: str, **fields: Any) -> None:
+        """Append an entry. If that fails, it is written with the next one."""
+        origin = self.origin
+        entry = {"event": event, "attempt": origin.attempt, "requested": origin.requested, **fields}
+        if event == record.READ:
+            entry["place"] = origin.place
+        with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
+            self._own_entries.append({"event": event, **fields})
+            self.learn([entry])
+            self._unwritten.append(entry)
+            self._start_storage().post(self._write)
+
+    def _write(self) -> None:
+        if entries := self._unwritten[:]:
+            record.append(Path(self.origin.node_dir), entries)
+            del self._unwritten[: len(entries)]
+
+    def _catch_up(self) -> None:
+        with suppress(OSError):
+            read = partial(record.read_from, Path(self.origin.node_dir), self._offset)
+            entries, self._offset = self._start_storage().call(read)
+            self.learn(entries)
+
+    def _start_storage(self) -> StorageThread:
+        """Return the thread that uses the run directory, so that a stall there does not hold the script up for long."""
+        if self._storage is None:
+            self._storage = StorageThread()
+        return self._storage

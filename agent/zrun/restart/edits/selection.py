@@ -1,0 +1,54 @@
+"""Says by its path whether a file can be an input of the job."""
+
+import os
+import sys
+from collections.abc import Iterable
+from typing import Final
+
+from zrun.core import env
+from zrun.restart.script_saves.file_events import is_cache
+from zrun.watch.process import own_modules
+
+_DOCUMENT_SUFFIXES: Final = (".md", ".markdown", ".rst", ".adoc")
+_DOCUMENT_NAMES: Final = ("README", "LICENSE", "CHANGELOG")
+_GENERATED_IN: Final = (env.RUN_DIR, env.SHM_DIR, "HF_MODULES_CACHE", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+"""The variables that name a folder of zrun's, or one in which a library generates modules."""
+
+
+class InputSelection:
+    """Takes normalized absolute paths. `named` are the files on the command line, and `roots` the project's folders."""
+
+    def __init__(self, named: Iterable[str], roots: Iterable[str]) -> None:
+        self.named = frozenset(named)
+        self.roots = tuple(os.path.join(root, "") for root in roots)  # noqa: PTH118 - with a final slash
+
+    def may_be_input(self, file: str) -> bool:
+        if file.endswith(".pyc"):
+            return False
+        root = max((root for root in self.roots if file.startswith(root)), key=len, default="")
+        # The project itself may lie in a folder such as ~/.cache.
+        inner_path = f"/{file.removeprefix(root)}" if root.strip("/") else file
+        if file.endswith(".py"):
+            is_own = own_modules.is_user_file(file) and not is_cache(inner_path)
+            return is_own and "/transformers_modules/" not in inner_path and not self._is_generated(file)
+
+        name = file.rpartition("/")[2]
+        if name.endswith(_DOCUMENT_SUFFIXES) or name.removesuffix(".txt") in _DOCUMENT_NAMES:
+            return False
+        if file in self.named:
+            return not file.startswith(("/dev/fd/", "/dev/std", "/proc/"))
+        # Hidden folders and installed packages have the settings of tools.
+        is_of_tool = "/." in inner_path or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
+        return bool(root) and not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
+
+    def _is_generated(self, file: str) -> bool:
+        folders = (f"{absolute(folder)}/" for folder in map(env.get, _GENERATED_IN) if folder)
+        # A folder that holds the whole project is no mere cache.
+        return any(file.startswith(folder) and not self.roots[0].startswith(folder) for folder in folders)
+
+
+def absolute(name: str) -> str:
+    try:
+        return os.path.abspath(name)  # noqa: PTH100 - called for each file that the script opens
+    except OSError:  # the working directory was removed
+        return name

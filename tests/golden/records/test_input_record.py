@@ -1,0 +1,29 @@
+"""The record of a job's modules and settings files, spelled out as release 0.11.0 writes it."""
+
+import hashlib
+import json
+
+from zrun.restart.edits import record
+from zrun.restart.edits.comparison import InputChanges, find_changes
+
+
+def test_the_record_names_what_was_read_and_written(tmp_path):
+    digest = hashlib.sha256(b"a: 1\n").hexdigest()
+    names = ("same.yaml", "edited.yaml", "written.yaml", "deleted.yaml", "temporary.yaml")
+    same, edited, written, deleted, temporary = (str(tmp_path / name) for name in names)
+    read = {"event": "read", "size": 5, "digest": digest, "tree": "", "place": 0}
+    entries = [
+        {"event": "started", "edited": [], "at": 1700000000.5},
+        *({**read, "file": file, "is_new": False} for file in (same, edited, written, deleted)),
+        {**read, "file": temporary, "is_new": True},
+        {"event": "written", "file": written},
+    ]
+    lines = [json.dumps({**entry, "attempt": 1, "requested": 1, "release": "0.11.0"}) for entry in entries]
+    (tmp_path / "node-a").mkdir()
+    (tmp_path / "node-a/inputs.jsonl").write_text("\n".join([*lines, '{"event": "re']))
+    for name, text in zip(names, ("a: 1\n", "a: 2\n", "a: 2\n"), strict=False):
+        (tmp_path / name).write_text(text)
+
+    assert find_changes(record.read_all(tmp_path), 1, "node-a", 0) == InputChanges(
+        [edited], [deleted], written={written}
+    )

@@ -1,0 +1,338 @@
+"""Which changes of files stop an automatic restart. The attempts run in this process, under the real hooks."""
+
+import errno
+import multiprocessing
+import os
+import runpy
+import shutil
+import subprocess
+import tarfile
+import time
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tests.worker.hooked import install
+
+from zrun.core import env
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.hooks import audit_events
+from zrun.core.ipc.settings import RankSettings
+from zrun.core.storage import reads
+from zrun.restart.edits import hooks, record, versions
+from zrun.restart.verify import results
+from zrun.watch.rank.context import RankContext
+
+__all__ = ["install"]
+
+
+class Job:
+    """`start` begins a rank. What the test then does is the script's doing, until it calls `outside`."""
+
+    def __init__(self, root, monkeypatch):
+        self.root = root
+        self.steps = []
+        self.warnings = []
+        self._monkeypatch = monkeypatch
+
+    def start(self, attempt=1, *arguments, requested=1, node="a", place=0, **settings):
+        self.outside()
+        self.steps.clear()
+        folder = self.root / f"run/node-{node}/attempt-{attempt}"
+        folder.mkdir(parents=True, exist_ok=True)
+        self._monkeypatch.setenv(env.ATTEMPT_DIR, str(folder))
+        self._monkeypatch.setenv("GROUP_RANK", str(place))
+        rank = RankContext(place, 1, attempt, RankSettings(requested_attempt=requested, **settings))
+        rank.heartbeat = SimpleNamespace(completed_step=self.steps.__len__)
+        rank.warn = self.warnings.append
+        hooks._steps.rank = rank
+        edits = hooks.edits_of(rank)
+        edits.check()
+        edits.begin(["train.py", *arguments])
+        return edits
+
+    def outside(self):
+        hooks._listeners.clear()
+
+    def edit(self, name, text="RATE = 2\n"):
+        self.outside()
+        Path(name).write_text(text)
+
+    def stops(self, what, attempt=2, **options):
+        with pytest.raises(ResumeRiskError, match=f"{what} while the job ran"):
+            self.start(attempt, **options)
+
+    def restarts(self, attempt=2, **options):
+        assert self.start(attempt, **options).changes.files == []
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch, install):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv(env.RUN_DIR, str(tmp_path / "run"))
+    monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
+    monkeypatch.setattr(reads, "PAUSE_S", 0)
+    monkeypatch.setattr(hooks._steps, "rank", None)
+    make("train.py", "model.py", "settings.yaml")
+    install(RankContext(0, 1, 1, RankSettings()), "edited-files")
+    yield Job(tmp_path, monkeypatch)
+    hooks._listeners.clear()
+
+
+def make(*names):
+    for path in map(Path, names):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("RATE = 1\n")
+        os.utime(path, (time.time() - 60,) * 2)
+
+
+def use(name):
+    return runpy.run_path(name) if name.endswith(".py") else Path(name).read_text()
+
+
+def in_shell(line):
+    """Python sees none of its file operations, as with native code."""
+    time.sleep(0.02)  # a file's time is coarser than the clock
+    subprocess.run(["sh", "-c", line], check=True)
+
+
+@pytest.mark.parametrize("name", ["train.py", "model.py", "settings.yaml", "../library/layers.py"])
+@pytest.mark.parametrize("verb", ["edited", "deleted"])
+def test_an_edited_or_deleted_input_stops_the_restart(job, name, verb):
+    make(name)
+    job.start()
+    use(name)
+    job.edit(name)
+    if verb == "deleted":
+        Path(name).unlink()
+    job.stops(f"{Path(name).name} was {verb}")
+    job.stops(f"{Path(name).name} was {verb}", 3)  # as when the first report was lost
+    make(name)
+    job.restarts(4)
+
+
+def test_a_module_counts_after_the_first_step_but_another_file_does_not(job):
+    job.start()
+    job.steps.append(1)
+    use("model.py")
+    use("settings.yaml")
+    job.edit("settings.yaml")
+    job.restarts()
+    job.edit("model.py")
+    job.stops("model.py was edited", 3)
+
+
+def test_named_settings_count_although_python_does_not_open_them(job):
+    job.start(1, "--config=settings.yaml")
+    job.edit("settings.yaml")
+    job.stops("settings.yaml was edited")
+
+
+def test_a_forked_worker_adds_to_the_record(job):
+    job.start()
+    worker = multiprocessing.get_context("fork").Process(target=use, args=["model.py"])
+    worker.start()
+    worker.join()
+    job.edit("model.py")
+    job.stops("model.py was edited")
+
+
+def test_a_process_that_imports_the_edit_later_does_not_excuse_it(job):
+    job.start()
+    use("model.py")
+    job.edit("model.py")
+    job.start()
+    use("model.py")
+    job.stops("model.py was edited")
+
+
+@pytest.mark.parametrize("options", [{"requested": 2}, {"allow_changed": ["code"]}])
+def test_accepted_files_replace_the_record(job, options):
+    job.start()
+    use("model.py")
+    job.edit("model.py")
+    assert job.start(2, **options).changes.files == [str(Path("model.py").absolute())]
+    use("model.py")
+    requested = options.get("requested", 1)
+    job.restarts(3, requested=requested)
+    job.edit("model.py", "RATE = 1\n")
+    job.stops("model.py was edited", 4, requested=requested)
+
+
+def test_a_run_without_a_record_restarts(job):
+    assert job.start(2).changes is None
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_edit"),
+    [
+        ("model.py", "# the rate\n\nRATE = (\n    1\n)\n", False),
+        ("model.py", "RATE = 1\nRATE = 2\n", True),
+        ("model.py", "RATE = (\n", True),
+        ("results.csv", "RATE = 1\nmore\n", False),
+        ("slurm-7.out", "RATE = 1\nmore\n", False),
+        ("results.csv", "RATE = 2\nmore\n", True),
+        ("settings.yaml", "RATE = 1\nmore\n", True),
+        ("README.md", "other", False),
+        (".git/HEAD", "other", False),
+    ],
+)
+def test_which_changes_are_edits(job, name, text, is_edit):
+    make(name)
+    job.start()
+    use(name)
+    job.edit(name, text)
+    job.stops(f"{name} was edited") if is_edit else job.restarts()
+
+
+def replace(name):
+    Path("new.tmp").write_text("RATE = 3\n")
+    Path("new.tmp").replace(name)
+
+
+@pytest.mark.parametrize("name", ["out/made.py", "out/made.json"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda name: Path(name).write_text("RATE = 3\n"),
+        lambda name: Path(name).resolve().write_text("RATE = 3\n"),
+        replace,
+        os.remove,
+        lambda _: Path("out").unlink(),
+        lambda _: Path("out").rename("old"),
+    ],
+)
+@pytest.mark.parametrize("writer", [None, "a"])
+def test_what_the_job_changes_is_no_edit(job, name, change, writer):
+    make(name.replace("out", "real"))
+    Path("out").symlink_to("real")
+    job.start()
+    use(name)
+    if writer:
+        job.start(node=writer)
+    job.steps.append(1)
+    change(name)
+    job.restarts()
+
+
+def test_nor_is_a_rewrite_by_another_node_or_a_pruned_folder(job):
+    make("checkpoint-5/config.json")
+    job.start()
+    use("settings.yaml")
+    use("checkpoint-5/config.json")
+    shutil.rmtree("checkpoint-5")
+    job.start(node="b", place=1)
+    job.steps.append(1)
+    replace("settings.yaml")
+    job.restarts()
+
+
+def test_a_module_that_a_command_generates_at_each_start_is_no_edit(job):
+    for attempt in (1, 2, 3):
+        job.start(attempt)
+        in_shell(f"echo 'BUILD = {attempt}' > built.py")
+        job.start(attempt)  # a slower rank
+        use("built.py")
+    in_shell("rm built.py")
+    job.restarts(4)
+
+
+@pytest.mark.parametrize(
+    "name", [".cache/huggingface/a.py", "../hf/modules/transformers_modules/a.py", "kernels/a.py", "../.triton/a.py"]
+)
+def test_a_cache_holds_no_inputs(job, monkeypatch, name):
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", "kernels")
+    make(name)
+    job.start()
+    use(name)
+    job.edit(name)
+    job.restarts()
+
+
+def test_a_file_that_is_only_copied_or_archived_is_no_input(job):
+    job.start()
+    shutil.copytree(".", "../backup")
+    with tarfile.open("../code.tar", "w") as archive:
+        archive.add(".")
+    with zipfile.ZipFile("../code.zip", "w") as archive:
+        archive.write("model.py")
+    job.edit("model.py")
+    job.edit("settings.yaml")
+    job.restarts()
+
+
+@pytest.mark.parametrize("name", ["model.py", "settings.yaml"])
+def test_it_is_one_if_the_job_uses_the_copy(job, name):
+    job.start()
+    use(shutil.copy(name, f"../{name}"))
+    job.edit(name)
+    job.stops(f"{name} was edited")
+
+
+def test_a_new_node_compares_what_its_predecessor_has_read(job):
+    job.start()
+    job.start(node="b", place=1)
+    use("model.py")
+    job.edit("model.py")
+    job.stops("model.py was edited", node="c", place=1)
+    job.edit("train.py")
+    job.stops("train.py was edited", node="d", place=2)
+
+
+def test_nodes_may_have_files_of_their_own(job):
+    for place, node in enumerate("ab"):
+        job.edit("settings.yaml", node)
+        job.start(node=node, place=place)
+        use("settings.yaml")
+    use("model.py")  # only b has it
+    job.restarts(node="b", place=1)
+    job.outside()
+    Path("model.py").unlink()
+    for node in "ac":
+        job.edit("settings.yaml", node)
+        job.restarts(node=node)
+    job.edit("settings.yaml", "b")
+    job.stops("settings.yaml was edited", 3)
+
+
+@pytest.mark.parametrize("failing", ["model.py", record.NAME])
+def test_a_failed_read_is_no_edit(job, failing):
+    job.start()
+    use("model.py")
+
+    def fail(_event, args):
+        if str(args[0]).endswith(failing):
+            raise OSError(errno.ESTALE, "Stale file handle")
+
+    stop = audit_events.listen("open", fail)
+    try:
+        job.start(2)
+    finally:
+        stop()
+    assert "could not" in job.warnings[0]
+    job.edit("model.py")
+    job.stops("model.py was edited", 3)
+
+
+def test_an_entry_that_could_not_be_written_follows_with_the_next(job, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    job.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(record, "append", fail)
+        use("model.py")
+    use("settings.yaml")
+    job.edit("model.py")
+    job.stops("model.py was edited")
+
+
+def test_a_module_is_parsed_once_for_each_node_and_quietly(job, monkeypatch, recwarn):
+    assert versions.describe("a.py", b'"\\d"').tree
+    assert not recwarn.list
+    job.start()
+    monkeypatch.setattr(versions, "_digest_tree", pytest.fail)
+    job.start()
+    job.restarts()
