@@ -15,6 +15,7 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import command_record, runs
 from zrun.launch.same_command import Command
 from zrun.launch.start import adoption
+from zrun.launch.start.continued import continue_run
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.files import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -250,3 +251,11 @@ def test_a_checkpoint_directory_that_a_live_command_uses_is_not_taken(tmp_path, 
 )
 def test_hints_name_the_options_of_this_form(hint, expected):
     assert for_torchrun_form(hint, "a-01", 2) == expected.format("the same command on every node, with --resume=a-01")
+
+
+def test_only_a_requeue_is_marked_as_one(launch, tmp_path):
+    first = launch("PREEMPTED", slurm=SlurmJob("7"))
+    for options, is_requeue in (({"slurm": SlurmJob("7", 1), "resume": ""}, True), ({"resume": ""}, False)):
+        command = Command(tmp_path, SPEC, **options)
+        continue_run(SPEC, command, first, command.choose(), "")
+        assert first.requeue_marker.exists() == is_requeue

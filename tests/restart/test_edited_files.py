@@ -19,8 +19,11 @@ from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.hooks import audit_events
 from zrun.core.ipc.settings import RankSettings
+from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.restart.edits import hooks, record, versions
+from zrun.restart.resume.call_matching import Call, TrainingRecord
+from zrun.restart.resume.run_check import RunCheck
 from zrun.restart.verify import results
 from zrun.watch.rank.context import RankContext
 
@@ -336,3 +339,43 @@ def test_a_module_is_parsed_once_for_each_node_and_quietly(job, monkeypatch, rec
     monkeypatch.setattr(versions, "_digest_tree", pytest.fail)
     job.start()
     job.restarts()
+
+
+def begin_training(job, folder, attempt=2, before="out/fold0", **settings):
+    """Go on in `folder` with a training that attempt 1 has begun."""
+    job.start(attempt, requested=attempt, **settings)
+    interrupted = TrainingRecord("id", Call(before, "train.py:9", ""), attempt=1)
+    RunCheck(hooks._steps.rank).compare_with(Call(folder, "train.py:9", ""), interrupted)
+
+
+@pytest.mark.parametrize(
+    ("before", "now"),
+    [("out/0", "out/1"), ("out/fold0", "out/fold1"), ("lr0.001", "lr1e-05"), ("small", "large2"), ("a-test", "a")],
+)
+def test_a_requeue_stops_if_an_edit_has_renamed_the_output_folder(job, before, now):
+    job.start()
+    job.edit("train.py", "SIZE = 'large'")
+    RunFolder(job.root / "run").requeue_marker.touch()
+    for attempt in (2, 3):  # the next requeue finds no new edit
+        with pytest.raises(ResumeRiskError, match=f"changed before the requeue, and the output folder was {before}"):
+            begin_training(job, now, attempt, before)
+
+
+@pytest.mark.parametrize(
+    ("text", "folder", "is_requeue", "allowed"),
+    [
+        ("RATE = 2", "out/fold0", True, []),
+        ("RATE = 2", "out/wild-sun-4f9c", True, []),
+        ("RATE = 1  # a comment", "out/fold1", True, []),
+        ("RATE = 2", "out/fold1", False, []),
+        ("RATE = 2", "out/fold1", True, ["code"]),
+    ],
+    ids=["same-folder", "drawn-name", "counted-name", "resume", "allowed"],
+)
+def test_any_other_requeue_or_resume_goes_on(job, text, folder, is_requeue, allowed):
+    job.start()
+    job.edit("train.py", text)
+    if is_requeue:
+        RunFolder(job.root / "run").requeue_marker.touch()
+    begin_training(job, folder, allow_changed=allowed)
+    assert not hooks._steps.rank.has_risk("edited-training")

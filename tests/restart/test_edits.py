@@ -3,9 +3,7 @@
 import os
 import shutil
 import time
-from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,8 +12,6 @@ from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.restart.resume.call_matching import Call
-from zrun.restart.resume.run_check import RunCheck
 from zrun.restart.script_saves import hooks
 from zrun.restart.verify import results
 from zrun.restart.verify.edits import edits_of
@@ -230,13 +226,3 @@ def test_a_file_with_other_weights_is_foreign_although_the_script_has_loaded_it(
     download("last.pt")
     with pytest.raises(ResumeRiskError, match="someone else"):
         begin(2).load().train().save()
-
-
-@pytest.mark.parametrize(("folder", "is_ended"), [("out/2", False), ("out/b2", True)])
-def test_a_new_folder_is_evidence_of_an_edit_unless_its_name_is_a_number(begin, folder, is_ended):
-    begin(1)
-    Path("train.py").write_text("names = [2, 'b2']")
-    interrupted = SimpleNamespace(settings={}, call=Call("out/1", "train.py:9", ""))
-    check = RunCheck(begin(2).rank)
-    with pytest.raises(ResumeRiskError, match="the output folder was") if is_ended else nullcontext():
-        check.compare_with(Call(folder, "train.py:9", ""), interrupted)

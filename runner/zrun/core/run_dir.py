@@ -65,6 +65,11 @@ class RunFolder:
         return self.root / "continued-unasked"
 
     @property
+    def requeue_marker(self) -> Path:
+        """Exists if the run's latest launch is a requeue, or a replacement container without `--resume`."""
+        return self.root / "requeued"
+
+    @property
     def resume_audit_dir(self) -> Path:
         """The ranks' records for checking a resume."""
         return self.root / "audit"

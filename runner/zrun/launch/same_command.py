@@ -260,6 +260,7 @@ class Command:
         request = self._request()
         if not self.resume and adoption.has_checkpoints(Path(self.spec.checkpoint.dir), run.job, self.spec.name):
             choice = choose_run(replace(request, resume=run.job), earlier)
+            choice = replace(choice, is_requeue=self.resume is None)
             if (edited := run.edited_files) and not choice.warning:
                 edits = format_list(edited, MOST_NAMED)
                 return replace(choice, warning=f"{run.job} continues despite edits of {edits}; --fresh starts over")

@@ -224,6 +224,12 @@ class Edits:
         self.changes = find_changes(self._entries, requested, node_dir.name, origin.place)
         return requested == origin.requested
 
+    def list_since(self, attempt: int) -> list[str]:
+        """Return the files that were edited or deleted after `attempt` had begun, and that the job has taken."""
+        starts = (entry for entry in self._entries if entry["event"] == record.STARTED and entry["attempt"] > attempt)
+        now = self.changes.files if self.changes else []
+        return sorted({*now, *(file for start in starts for file in start["edited"])})
+
     def begin(self, arguments: Sequence[str]) -> None:
         """Start recording. Call just before the script runs."""
         if not self._is_on:

@@ -36,6 +36,7 @@ def read_training_records(entries: Sequence[Entry], rank: int) -> list[TrainingR
             if entry["id"] not in trainings:
                 trainings[entry["id"]] = TrainingRecord(entry["id"], call, started_from=call.requested)
             trainings[entry["id"]].call = call
+            trainings[entry["id"]].attempt = entry["attempt"]
             trainings[entry["id"]].settings |= call.settings
         elif (training := trainings.get(entry.get("id", ""))) is None:
             continue  # the entry is about no training, or about one that another rank leads

@@ -65,6 +65,8 @@ class TrainingRecord:
     """The settings of its call and of its optimizers, in the last attempt that began it."""
     started_from: str | None = None
     """The checkpoint that the script asked for in the first attempt."""
+    attempt: int = field(default=0, compare=False)
+    """The last attempt that began it."""
 
 
 class CallMatch(NamedTuple):

@@ -19,7 +19,7 @@ UNFINISHED_TRAINING: Final = "unfinished-training"
 TRAINING_REPEATED: Final = "training-repeated"
 """Always ends the job: a restart starts over, although the script had saved its weights just before its own error."""
 EDITED_TRAINING: Final = "edited-training"
-"""Always ends the job: an automatic restart runs edited files, and has turned out to be another training."""
+"""Always ends the job: a requeue runs edited files, which have renamed the output folder of Trainer or Lightning."""
 FILES_EDITED: Final = "files-edited"
 """Always ends the job: an automatic restart would run edited or deleted files. None of the script has run."""
 DAMAGING_RESTART: Final = frozenset({TRAINING_REPEATED, EDITED_TRAINING})

@@ -194,6 +194,7 @@ class RunChoice:
         earlier_attempts: How many attempts the run made before it had this directory.
         warning: Says how the launch differs from the run that it continues.
         is_submitted: This Slurm job was submitted for the run.
+        is_requeue: A scheduler has repeated the command, so nobody has chosen the files that it now finds.
 
     """
 
@@ -205,6 +206,7 @@ class RunChoice:
     earlier_attempts: int = 0
     warning: str = ""
     is_submitted: bool = False
+    is_requeue: bool = False
 
 
 NEW_RUN: Final = RunChoice(None, "")

@@ -29,6 +29,7 @@ def resume_requeued(run: PastRun, slurm: SlurmJob) -> RunChoice:
         run.folder,
         f"Slurm requeued job {slurm.id} (restart {slurm.requeue_count}); {description}",
         was_killed_by_slurm=True,
+        is_requeue=True,
     )
 
 

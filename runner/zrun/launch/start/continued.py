@@ -9,6 +9,7 @@ from typing import Any
 from zrun.client import slurm_record
 from zrun.client.lookup import Target, read_json
 from zrun.client.stored import read_state
+from zrun.core.host.private_files import write_text
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.formats import other_runs
@@ -39,6 +40,8 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     prepare_resume(
         folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.was_killed_by_slurm else "", token=token
     )
+    if choice.is_requeue:
+        write_text(folder.requeue_marker, "")
     return spec
 
 
@@ -67,9 +70,10 @@ def prepare_resume(
     move = moved_runs.settle(folder, spec)
     secure_token(folder, token)
 
-    # Clear the last launch's flags: that it resumed without `--resume`, that it ended in favour of an earlier
-    # run, and what it launched.
+    # Clear the last launch's flags: that it resumed without `--resume` or after a requeue, that it ended in favour of
+    # an earlier run, and what it launched.
     folder.auto_resume_marker.unlink(missing_ok=True)
+    folder.requeue_marker.unlink(missing_ok=True)
     other_runs.forget_match(folder)
     folder.launch_ids_file.unlink(missing_ok=True)
 
