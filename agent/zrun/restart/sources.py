@@ -17,7 +17,6 @@ from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.restart.edits import hooks as edit_hooks
 from zrun.restart.source_record import Sources
-from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.watch.rank.context import RankContext
 
@@ -50,7 +49,6 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
         # A script that rewrites a module which it is running gets its restart, and a warning.
         edited = [*changes.files, *filter(changes.written.__contains__, edited)]
     _edited[:] = edited
-    edits_of(rank).record_start(edited)
     if "code" not in rank.settings.allow_changed:
         for file in edited:
             FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(rank)

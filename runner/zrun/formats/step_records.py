@@ -29,7 +29,7 @@ class Part(StrEnum):
 
     SAMPLES = "samples"
     INPUTS = "inputs"
-    """The digests of a plain loop's batches, in the step after a save."""
+    """The digests of a plain loop's batches, in the step after a save. Only 0.10.0 and earlier have written it."""
     GENERATORS = "generators"
     """The states of the random generators."""
     RATES = "rates"

@@ -1,6 +1,4 @@
-"""The records of leases, moves, edits and rescue saves, spelled out as release 0.9.0 writes them."""
-
-from pathlib import Path
+"""The records of leases, moves and rescue saves, spelled out as release 0.9.0 writes them."""
 
 from tests.decisions.playbook import asks, running
 
@@ -11,7 +9,6 @@ from zrun.core.run_dir import RunFolder
 from zrun.decisions.events import Command
 from zrun.formats.script_saves import rescue_files
 from zrun.launch import moved_runs
-from zrun.restart.script_saves.foreign_files import find_end_of_own_writes
 
 
 def entry(event, attempt=1, **fields):
@@ -36,12 +33,6 @@ def test_the_journal_has_the_move():
     play = running().given(asks("stop"))
     moved = {"old": play.job.run_dir, "new": "/new/run"}
     assert play.given(Command("resume", who="launch", options={"moved": moved})).job.run_dir == "/new/run"
-
-
-def test_the_start_of_a_job_and_its_writes_outside_of_saves_are_known():
-    entries = [entry("started", at=1700000000.5, edited=[]), entry("wrote", path="/project/initial.pt")]
-    assert find_end_of_own_writes(entries, Path("/project/other.pt"), 1) == 1700000000.5
-    assert find_end_of_own_writes(entries, Path("/project/initial.pt"), 1) is None
 
 
 def test_a_checkpoint_that_a_rescue_save_has_truncated_comes_back(tmp_path):

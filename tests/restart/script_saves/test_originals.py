@@ -20,7 +20,6 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.restart_undo import list_changes, undo_restart
 from zrun.restart.script_saves import hooks
 from zrun.restart.verify import results
-from zrun.restart.verify.edits import edits_of
 from zrun.watch.steps.training import training_of
 
 __all__ = ["install", "start"]
@@ -244,8 +243,7 @@ def test_files_on_shared_storage_wait_for_the_ranks_of_all_nodes(restart):
     ids=["resumed", "first-save", "25-steps"],
 )
 def test_nothing_is_kept_once_the_restart_goes_on(restart, go_on, steps):
-    second = restart(late_error=[])
-    edits_of(second.rank).record_start(["train.py"])
+    second = restart(late_error=[1, 31])  # the script has not saved in that step, so it may start over
     RESULTS.write_text("new")
     if go_on:
         go_on(second)
@@ -279,10 +277,9 @@ def test_a_save_before_the_first_update_is_no_going_on(restart, name):
 
 def test_a_job_without_steps_goes_on_at_the_backward_pass_after_its_save(start):
     for number in (1, 2):
-        attempt = start(number, requested_attempt=1)
+        attempt = start(number, requested_attempt=1, late_error=[1, 30] if number == 2 else [])
         attempt.optimizers.clear()
         gc.collect()
-        edits_of(attempt.rank).record_start(["train.py"] if number == 2 else [])
         attempt.train(3).save("net.pth")
     assert STORE.exists()
     attempt.train()
@@ -316,9 +313,8 @@ def test_a_restart_that_has_failed_names_its_changes_and_may_still_be_undone(res
     assert not STORE.exists()
 
 
-def test_an_edited_session_is_followed_too(restart):
-    second = restart(late_error=[])
-    edits_of(second.rank).record_start(["train.py"])
+def test_a_session_is_followed_too(restart):
+    second = restart()
     hooks.session_begins()
     training_of(second.rank).use_session()
     before = read_output()
@@ -329,7 +325,6 @@ def test_an_edited_session_is_followed_too(restart):
 
 def test_an_ordinary_restart_keeps_nothing(restart):
     second = restart(late_error=[])
-    edits_of(second.rank).record_start([])
     RESULTS.write_text("new")
     assert not STORE.exists()
     assert undo(second) is None

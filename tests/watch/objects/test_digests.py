@@ -28,7 +28,6 @@ class Wrapper(torch.Tensor):
 READERS = [
     digests.sampled_digest,
     digests.host_digest,
-    digests.complete_digest,
     digests.checksum,
     digests.version_of,
     digests.is_dense,

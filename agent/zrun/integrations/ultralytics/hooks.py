@@ -20,7 +20,6 @@ from zrun.integrations.ultralytics.decision import File, Progress, judge
 from zrun.restart.script_saves import digest, hooks
 from zrun.restart.script_saves.handover import Option
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.results import Risk, end_job
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
@@ -142,7 +141,7 @@ class _Trainings:
         """End a restart that nobody has asked for, if the fault came after the last epoch."""
         interrupted = self._interrupted_call
         progress = None if interrupted is None else self._judge(interrupted)
-        is_unasked = edits_of(self._rank).is_automatic_restart and not self._rank.settings.restarts_requested
+        is_unasked = self._rank.is_automatic_restart and not self._rank.settings.restarts_requested
         if interrupted is not None and progress is Progress.FINISHED and is_unasked:
             weights = interrupted.last.parent
             what = f"Ultralytics had finished its last epoch, and has saved its weights in {weights}"

@@ -174,10 +174,6 @@ class Edits:
         self._entries: list[Entry] = []
 
     @property
-    def is_automatic_restart(self) -> bool:
-        return 0 < self._rank.settings.requested_attempt < self._rank.attempt
-
-    @property
     def _is_on(self) -> bool:
         return bool(env.get(env.ATTEMPT_DIR)) and self._rank.heartbeat is not None and is_on(_FEATURE)
 

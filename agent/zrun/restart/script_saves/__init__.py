@@ -15,7 +15,6 @@ the files that the ranks write between two steps.
     resumption/                 decides whether the script has then resumed
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
     extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py
-    foreign_files.py            keeps a restart with edited files from replacing another training's model
     original_keeper.py          keeps the files that a restart destroys, for as long as zrun may have to end it
     other_weights.py            preserves the first checkpoint from which a resume has got other weights
     overwrites.py               warns of a save in place, and reports a file that a fault has destroyed in one

@@ -27,11 +27,9 @@ from zrun.restart.script_saves import held_files, own_errors, refused_classes, r
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
-from zrun.restart.script_saves.foreign_files import ForeignFiles
 from zrun.restart.script_saves.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.resume import Reload
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.errors import failed_writes
@@ -113,7 +111,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
 def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
     """Add the listeners that only a restart needs. They follow those that may refuse an operation or keep a save."""
     _keepers.clear()
-    if rank.settings.late_error or edits_of(rank).is_automatic_restart:
+    if rank.settings.late_error or rank.is_automatic_restart:
         keeper = OriginalKeeper(tracker)
         _keepers.append(keeper)
         tracker.listeners.append(keeper.on_event)
@@ -177,16 +175,9 @@ def _report_to_keeper(describe: Callable[[], FileEvent | None]) -> None:
 
 
 def report_under_session(describe: Callable[[], FileEvent | None]) -> None:
-    """A Session's script is not tracked, but a restart must not replace another training's model either."""
-    tracker = installed_tracker()
-    if tracker is None or tracker.is_paused or tracker.guard.disabled or tracker.rank.is_forked_child:
-        return
-    if training_of(tracker.rank).uses_session:
-        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
-            if (event := describe()) is not None:
-                tracker.rank.part(ForeignFiles).on_event(event)
-        if _keepers and _keepers[0].is_active:
-            _report_to_keeper(describe)
+    """A Session's script is not tracked, but the originals of the files that it replaces are kept."""
+    if _keepers and _keepers[0].is_active and training_of(_installed[0].rank).uses_session:
+        _report_to_keeper(describe)
 
 
 # What other code tells or asks the tracker

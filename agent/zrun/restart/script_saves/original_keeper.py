@@ -1,7 +1,7 @@
 """Keeps the originals of the files that a restart replaces, empties or deletes, for as long as zrun may end it.
 
-zrun may end a restart that follows an error after the training, or that runs edited files. It no longer puts anything
-back once the script has resumed, or has gone on past its first save or its first WARM_UP_STEPS steps.
+zrun may end a restart that follows an error after the training. It no longer puts anything back once the script has
+resumed, or has gone on past its first save or its first WARM_UP_STEPS steps.
 
 formats/script_saves/originals.py has the store.
 """
@@ -27,11 +27,9 @@ from zrun.formats.script_saves.originals import Originals, Version, version_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.restart.verify.edits import STARTED, edits_of
 
 _MAX_NOTED: Final = 1000
 """Further files that the process creates or appends to get no record."""
-_EDITS_KNOWN_WITHIN_S: Final = 2.0
 _OPENED_WITHIN_S: Final = 0.05
 """An operation is reported just before it begins."""
 
@@ -49,14 +47,14 @@ class OriginalKeeper:
     """Follows one process of an automatic restart. Call `on_event` under the tracker's pause."""
 
     def __init__(self, tracker: Tracker) -> None:
-        self.is_active = True
-        """False once zrun is known not to put anything back."""
+        self.is_active = False
+        """True while zrun may put something back."""
         self._tracker = tracker
         self._rank = tracker.rank
         self._guard = Guard("the keeping of replaced files", self._rank.warn)
         self._lock = threading.RLock()
         self._store: Originals | None = None
-        """None until zrun is known to have a reason for which it may end this restart."""
+        """None unless zrun has a reason for which it may end this restart."""
         self._started_at = time.time()
         self._workdir = Path.cwd()
         self._steps = 0
@@ -86,27 +84,11 @@ class OriginalKeeper:
         events = (entry["event"] for entry in ledger.read() if entry["attempt"] == ledger.attempt)
         has_workers = self._rank.is_spawned_worker or self._tracker.resumption.has_workers
         if has_workers and originals.GONE_ON in events:
-            self.is_active = False
             return
+        self.is_active = True
         self._store = Originals(ledger, first_attempt)
         self._store.create()
         ledger.append(originals.KEEPING, first_attempt=first_attempt)
-
-    def _begin_if_edited(self) -> None:
-        if self._store is not None:
-            return
-        edits = edits_of(self._rank)
-        # The node's first rank looks for edits before its script starts, but this rank may be ahead of it.
-        deadline = self._started_at + _EDITS_KNOWN_WITHIN_S
-        while not (is_known := any(map(self._is_own_start, edits.read_ledger()))) and time.time() < deadline:
-            time.sleep(0.01)
-        if edits.unaccepted():
-            self._begin(self._rank.attempt)
-        elif is_known or self._steps:
-            self.is_active = False
-
-    def _is_own_start(self, entry: Entry) -> bool:
-        return bool(entry["event"] == STARTED and entry["attempt"] == self._rank.attempt)
 
     def on_ledger_entry(self, entry: Entry) -> None:
         if not self.is_active or entry["event"] != "written" or entry["kind"] != Kind.STATE:
@@ -129,8 +111,7 @@ class OriginalKeeper:
             return
         self._steps += 1
         with self._guard, self._tracker.paused(), self._lock:
-            self._begin_if_edited()
-            # The first step after a resume may still show that the files were edited for another training.
+            # zrun may still end the restart in its first step.
             has_resumed = self._steps > 1 and (step > self._steps or self._tracker.resumption.has_resumed())
             if has_resumed or self._has_saved or self._steps > WARM_UP_STEPS:
                 self._go_on()
@@ -164,8 +145,6 @@ class OriginalKeeper:
             return
         # After these errors the operation itself fails, or another rank has just deleted the file or the store.
         with self._guard, self._lock, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-            if self._store is None and is_the_scripts(str(event.target or event.path)):
-                self._begin_if_edited()
             if self.is_active and self._store is not None:
                 self._follow(self._store, event)
 

@@ -23,7 +23,6 @@ from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.restart.script_saves.file_events import FileEvent, Operation, list_own_folders
-from zrun.restart.script_saves.foreign_files import ForeignFiles
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.overwrites import OverwriteWarning
 from zrun.restart.script_saves.recording.backups import Backups
@@ -123,7 +122,6 @@ class Tracker:
         self.open_outputs = OpenOutputs(rank, ledger, self.appends)
         self.open_outputs.warn_of_rerun(self.entries)
         self.listeners: list[Callable[[FileEvent], object]] = [
-            rank.part(ForeignFiles).on_event,
             self.earlier_output_handler.on_event,
             self.appends.on_event,
             self._uncounted_saves.on_event,

@@ -1,7 +1,5 @@
 """Records a training's weights, rates and batches, and compares a resumed attempt with that record.
 
-edits.py knows whether an automatic restart runs edited files, and ends one that turns out to be another training.
-
 Other packages use `verification.Verifier`, which decides when to run `save_recorder`, `checkpoint_check`,
 `restored_state` and `step_checks`. Those build on one module for each kind of record:
 
@@ -9,5 +7,4 @@ Other packages use `verification.Verifier`, which decides when to run `save_reco
     optimizer_state     a sample from the same moments
     learning_rates      the rates of every update
     repeated_steps      the record of each step that is repeated, from `step_recorder` and the record of batches
-    first_repeat        the loss and the inputs of the first of those steps, which show an edit for another training
 """

@@ -7,7 +7,6 @@ If zrun has caused the resume, weights that differ are repaired where possible, 
 difference is reported as a risk. What cannot be compared counts neither as equal nor as different.
 """
 
-import time
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -16,7 +15,6 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify import optimizer_state
 from zrun.restart.verify.digests import DigestComparison
-from zrun.restart.verify.edits import edits_of
 from zrun.restart.verify.references import Reference, References
 from zrun.restart.verify.results import Agreed, FoundRisk, Risk, fail_resume, hint_for, report_all
 from zrun.restart.verify.resume import Resume
@@ -101,7 +99,6 @@ class CheckpointCheck:
             # Confirm the weights only if all of them were compared.
             if comparison.equal and not comparison.missing:
                 Agreed.WEIGHTS.report(self._rank)
-                edits_of(self._rank).verified_resume = (match.save, time.time())
             return
 
         self._rank.note(RankEventKind.WEIGHTS_CHECKED, equal=False)

@@ -17,7 +17,6 @@ from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify import live_objects
-from zrun.restart.verify.first_repeat import PlainFirstRepeat
 from zrun.restart.verify.learning_rates import LearningRates
 from zrun.restart.verify.references import Reference
 from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STEPS, RepeatedSteps
@@ -26,7 +25,6 @@ from zrun.restart.verify.step_judges import FrameworkRepeats, ScriptSteps
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.weights import Weights
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.step_inputs import StepInputs
 from zrun.watch.steps.optimizers import is_capturing, optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
@@ -58,8 +56,6 @@ class StepChecks:
         self._weights = weights
         self._training = training_of(rank)
         self._optimizer_steps = optimizer_steps_of(rank)
-        self._inputs = rank.part(StepInputs)
-        self._first_repeat = PlainFirstRepeat(rank)
 
     @cached_property
     def recorder(self) -> StepRecorder:
@@ -69,8 +65,6 @@ class StepChecks:
         """Record the next steps, because the training's state has just been saved."""
         self._saved_step = self._training.step
         self._follow_rates()
-        if after_checkpoint and self._training.source is StepSource.OPTIMIZERS:
-            self._inputs.begin()
         for step in range(self._training.step + 1, self._training.step + STEPS + 1):
             self.to_record[step] = after_checkpoint or self.to_record.get(step, False)
 
@@ -96,11 +90,6 @@ class StepChecks:
         else:
             records = self.recorder.read(save.attempt, save.step)
             self.repeated_steps_check = FrameworkRepeats(self._rank, save.step, records, attempts, from_own_state=False)
-
-    def compare_first_loss(self, save: SaveId, reference: Reference) -> None:
-        """Have a plain loop's next loss show whether it is the same training. The weights must be those of `save`."""
-        if self._training.source is StepSource.OPTIMIZERS and not reference.changed:
-            self._first_repeat.expect(save, self.recorder.read(save.attempt, save.step))
 
     def _compare_plain_loop(self, save: SaveId, reference: Reference, attempts: range) -> None:
         """Compare a loop without a framework. That includes its loss, within a tolerance that is narrower on a CPU."""
@@ -146,9 +135,6 @@ class StepChecks:
         # Nothing is measured during the capture of a CUDA graph, which a wait for the device would break.
         if completes_step and (self.to_record or self.is_recording or self.repeated_steps_check) and not is_capturing():
             measured = self._measure(self._training.step + 1, optimizer)
-            if measured.step == self._first_repeat.step:
-                with self.pause_file_tracking():
-                    self._first_repeat.compare(measured)
             if self.repeated_steps_check is not None and self.repeated_steps_check.is_due(measured.step):
                 with self.pause_file_tracking():
                     report_all(self._rank, self.repeated_steps_check.compare_until(measured))
@@ -160,12 +146,8 @@ class StepChecks:
         """
         measured = StepRecord(step)
         is_compared = self.repeated_steps_check is not None and step in self.repeated_steps_check.records
-        is_compared = is_compared or step == self._first_repeat.step
         if step in self.to_record or is_compared:
             parts = self._take_measures(step, optimizer)
-            # Only the save's own record has the inputs. A difference in them is no risk, as under random augmentation.
-            if self._inputs.is_recording and not is_compared and (digests := self._inputs.end()):
-                parts[Part.INPUTS] = {"batches": digests} if self._inputs.covers_step() else {}
             # The recorder calls its listener once the values have reached the host, which fills `measured`.
             self.recorder.listener = lambda record: measured.add(record.parts if record.step == step else {})
             self.recorder.add(step, parts, after_checkpoint=self.to_record.pop(step, False))
@@ -199,7 +181,7 @@ class StepChecks:
         parts = loop_measures.measure_draws_and_loss()
         if self._rank.settings.capture_loop:
             return parts | loop_measures.measure_rates_and_weights(optimizer)
-        if sees_saved_state or step == self._first_repeat.step:
+        if sees_saved_state:
             parts[Part.SCALER] = loop_measures.measure_scaler(optimizer)
         return parts
 

@@ -329,8 +329,6 @@ class Verifier:
         # trainings, or have another global batch. They then go unchecked.
         if self._training.step != save.step or resume.of_later_training or self.has_other_steps:
             return
-        if comparable and not match.comparison.different:
-            self._step_checks.compare_first_loss(save, match.reference)
         if self._rank.count_risks() == risks_before:
             self._step_checks.compare_after_checkpoint(save, match.reference)
         else:  # other losses and rates would only follow from the difference that has been reported

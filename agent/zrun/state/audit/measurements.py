@@ -14,11 +14,10 @@ from typing import Any, Final
 from zrun.core.diagnosis.risks import ONLY_REPORTED
 from zrun.core.guard import Guard
 from zrun.core.host.storage_thread import StorageThread
-from zrun.formats.step_records import Part, StepRecord, compare
-from zrun.restart.verify.first_repeat import FirstRepeat
+from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify.loop_measures import measure_grad_scaler
 from zrun.restart.verify.repeated_steps import STEPS
-from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.restart.verify.results import FoundRisk
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.inputs import Inputs
@@ -65,10 +64,6 @@ class StepMeasurements:
         self._repeats = SessionSteps(
             context, step, self._earlier_records(), train_state.loader, on_device=self._on_device
         )
-        self._first_repeat = FirstRepeat(context)
-        self._first_before = self._repeats.records.get(step + 1) if step else None
-        """The previous attempt's record of the first step. `_repeats` drops its own at the first difference."""
-        self._first_now = StepRecord(step + 1)
         self._reported_step = step
         """The latest step whose loss was recorded."""
         self._backward_names: list[str] = []
@@ -92,8 +87,6 @@ class StepMeasurements:
     def step_begun(self, step: int, batch: Any, steps_since_scan: int) -> None:
         """Decide whether to measure this step, and if so begin with its batch."""
         now = time.monotonic()
-        if self._first_before is not None:
-            self._first_repeat.note_generators()
         # A resume continues from a save: the one that this attempt began with, or a later one. The audit scans the
         # state at each save, so `steps_since_scan` is small just after one.
         is_likely_repeated = step - self._resumed_step <= _FIRST_STEPS or steps_since_scan < _STEPS_AFTER_SCAN
@@ -124,18 +117,6 @@ class StepMeasurements:
             listen_for_losses(None)
         if new_updates < STEPS:
             self._repeats.last_backward_step = step + 1
-        if (before := self._first_before) is not None:
-            self._recorder.flush(wait=True)
-            self._first_before = None
-            self._compare_first_loss(before, self._first_now)
-
-    def _compare_first_loss(self, before: StepRecord, now: StepRecord) -> None:
-        """End a restart whose edited files compute another loss. The Session has restored the global generators."""
-        if not self._context.has_risk(Risk.INEXACT_RESUME):
-            comparison = compare(before, now, self._repeats.tolerances)
-            is_equal = Part.SAMPLES in comparison.compared_parts and Part.SAMPLES not in comparison.causes
-            attempt = self._context.attempt - 1
-            self._first_repeat.compare_loss(before, now, BACKWARD_LOSSES[0], attempt, is_equal=is_equal)
 
     def step_done(self, step: int) -> None:
         """End the step. If it is measured, record the learning rates and the loss scaler."""
@@ -162,8 +143,6 @@ class StepMeasurements:
 
     def _compare(self, measured: StepRecord) -> None:
         """Compare a measurement with the previous attempt's. A risk that may raise is queued."""
-        if measured.step == self._first_now.step:
-            self._first_now.add(measured.parts)
         for finding in self._repeats.compare_values(measured):
             if isinstance(finding, FoundRisk) and finding.risk not in ONLY_REPORTED:
                 self._add_risk(finding)

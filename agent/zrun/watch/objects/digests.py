@@ -141,31 +141,6 @@ def host_digest(value: Any) -> int | None:
     return total
 
 
-def complete_digest(value: Any, total: int = 0, depth: int = 2 * _MAX_DEPTH) -> int | None:
-    """Return the checksum of all of `value`, or None if a part is on a device or of an unknown type."""
-    if is_dense(value):
-        return crc32(b"%d" % checksum(value), total) if as_plain(value).is_cpu else None
-    if is_array(value):
-        return crc32(value.tobytes(), total)
-    if type(value) in SCALARS:
-        return crc32(ascii(value).encode(), total)
-
-    if isinstance(value, Mapping):
-        items = [value[key] for key in sorted(value, key=str)]
-    elif is_dataclass(value):
-        items = [getattr(value, field.name, None) for field in fields(value)]
-    elif isinstance(value, (list, tuple)):
-        items = list(value)
-    else:
-        return None
-    for item in items:
-        digest = complete_digest(item, total, depth - 1) if depth else None
-        if digest is None:
-            return None
-        total = digest
-    return total
-
-
 def _sampled_bytes(leaf: Any) -> bytes:
     """Return the bytes that stand for one value in a digest. A tensor on a device contributes only its size."""
     leaf = as_plain(leaf)

@@ -7,7 +7,6 @@ that it waits for. Afterwards, it is the one that the script works on. Behind a 
     it hands batch 2 to the script    batch 2 is shown, so a crash in the model is blamed on that one
 """
 
-import weakref
 from typing import Any
 
 from zrun.core.hooks.dynamo import Observation
@@ -20,7 +19,6 @@ from zrun.watch.pytorch.received_batches import ReceivedBatches
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.loader_passes import LoaderPasses, PassCount
 from zrun.watch.rank.step_data import StepData
-from zrun.watch.rank.step_inputs import StepInputs
 from zrun.watch.steps import reads
 from zrun.watch.steps.read_listener import PassRecord, ReadListener
 
@@ -49,7 +47,6 @@ class BatchNamer:
         self._received = observers.rank.part(ReceivedBatches)
         """Shows and records the batches that have reached the script."""
         self._data = observers.rank.part(StepData)
-        self._inputs = observers.rank.part(StepInputs)
         self._passes = observers.rank.part(LoaderPasses)
         self.lengths = LoaderLengths()
         self._reading: NamedBatch | None = None
@@ -91,9 +88,7 @@ class BatchNamer:
 
         if error is None or isinstance(error, StopIteration):  # otherwise the batch that failed stays shown
             self._data.is_reading = False
-            if self._inputs.is_recording and error is None and not pass_record.is_evaluation:
-                self._inputs.add(content)
-            self._pass_on_received(iterator, pass_record, content, ends_pass=error is not None)
+            self._pass_on_received(iterator, pass_record, ends_pass=error is not None)
             if self._rank.world_size > 1 and not pass_record.is_evaluation:
                 if PassCount not in pass_record.listener_data:
                     length = None if pass_record.is_stream else self.lengths.of_pass(iterator)
@@ -117,7 +112,7 @@ class BatchNamer:
             self._rank.batch_record.write(batch.name, samples=batch.samples)
         self._rank.show_batch(batch.id if batch is not None else None)
 
-    def _pass_on_received(self, iterator: Any, pass_record: PassRecord, content: Any, *, ends_pass: bool) -> None:
+    def _pass_on_received(self, iterator: Any, pass_record: PassRecord, *, ends_pass: bool) -> None:
         """After a read, work out which batches the script has received, and have those shown and recorded.
 
         Usually that is the batch just read. Behind a prefetcher it is an earlier one, which the pass's ReadAhead holds.
@@ -135,8 +130,6 @@ class BatchNamer:
                 self._rank.show_batch(None)
                 return
             pass_record.listener_data[ReadAhead] = ReadAhead(received_batches.name_pass(iterator._dataset))  # noqa: SLF001
-            if not pass_record.is_evaluation:
-                self._inputs.latest_pass = weakref.ref(pass_record.listener_data[ReadAhead])
 
         read_ahead = pass_record.listener_data[ReadAhead]
         if pass_record.is_evaluation:
@@ -153,7 +146,6 @@ class BatchNamer:
             read_ahead.prefetch_depth = 0
 
         handed_out = read_ahead.record_read(self._reading, received_batches.computation_counts())
-        read_ahead.held_batch = content if read_ahead.prefetch_depth == 1 else None
         received_batches.add(handed_out, read_ahead.name, training=training, ends_pass=ends_pass)
         if ends_pass and training:
             for listener in self._training.epoch_listeners:

@@ -9,7 +9,7 @@ import inspect
 import sys
 from collections import deque
 from types import FrameType
-from typing import Any, Final
+from typing import Final
 
 from zrun.watch.pytorch.batch_names import NamedBatch
 
@@ -44,8 +44,6 @@ class ReadAhead:
     def __init__(self, name: str) -> None:
         self.prefetch_depth: int | None = None
         """None until it is known."""
-        self.held_batch: Any = None
-        """With a depth of 1, the content of the batch that the prefetcher has not handed out yet."""
         self.batches_to_skip = 0
         """How many more batches the caller reads only to skip them."""
         self.name = name

@@ -151,6 +151,11 @@ class RankContext:
         part: _Part = self._parts[create]
         return part
 
+    @property
+    def is_automatic_restart(self) -> bool:
+        """Whether zrun has begun this attempt by itself, and not for a launch, a requeue or a command."""
+        return 0 < self.settings.requested_attempt < self.attempt
+
     def detach_after_fork(self) -> None:
         """Detach a forked child from the rank."""
         self.is_forked_child = True

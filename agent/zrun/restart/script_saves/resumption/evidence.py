@@ -14,7 +14,6 @@ from pathlib import Path
 from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.history import Files, SavedFile, SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves.foreign_files import ForeignFiles
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.verify.references import References
 from zrun.restart.verify.resume import Resume
@@ -81,7 +80,6 @@ class ResumeEvidence:
             if self._handover.passed_checkpoint is not None and saves.pattern(path.name) in self._name_patterns:
                 self.has_read_lookalike = True
             return False
-        self._rank.part(ForeignFiles).note_read(place, file.save)
         if not self._is_of_unread_save(file):  # such as optimizer.pt after model.pt: a save is recorded once
             return False
         if not file_types.is_complete(place):  # the script cannot resume from a file whose write was cut off
