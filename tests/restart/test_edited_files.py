@@ -21,7 +21,7 @@ from zrun.core.hooks import audit_events
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
-from zrun.restart.edits import hooks, record, versions
+from zrun.restart.edits import hooks, record, recorder, versions
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.resume.run_check import RunCheck
 from zrun.restart.verify import results
@@ -379,3 +379,18 @@ def test_any_other_requeue_or_resume_goes_on(job, text, folder, is_requeue, allo
         RunFolder(job.root / "run").requeue_marker.touch()
     begin_training(job, folder, allow_changed=allowed)
     assert not hooks._steps.rank.has_risk("edited-training")
+
+
+def test_a_data_set_is_not_examined_and_hides_no_settings(job, monkeypatch):
+    samples = [f"data/{number}.txt" for number in range(100)]
+    make(*samples)
+    job.start()
+    for name in samples[:64]:
+        use(name)
+    with monkeypatch.context() as patch:
+        patch.setattr(recorder, "os", None)
+        for name in samples[64:]:
+            use(name)
+    use("settings.yaml")
+    job.edit("settings.yaml")
+    job.stops("settings.yaml was edited")

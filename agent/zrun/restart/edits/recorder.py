@@ -118,13 +118,11 @@ class InputRecorder:
         if file in self._seen or not self.selection.may_be_input(file):
             return
         with self._lock, suppress(OSError):
-            status = os.stat(file)  # noqa: PTH116
-            if not stat.S_ISREG(status.st_mode):
+            # This comes before any call to the storage, because a loader's worker opens each of its samples.
+            if not (is_module or file in self.selection.named or self._settings.admit(file)):
                 return
-            is_certain = is_module or file in self.selection.named
-            if not is_module and (
-                status.st_size > MAX_SETTINGS_BYTES or not (is_certain or self._settings.admit(file))
-            ):
+            status = os.stat(file)  # noqa: PTH116
+            if not stat.S_ISREG(status.st_mode) or (not is_module and status.st_size > MAX_SETTINGS_BYTES):
                 return
             content = Path(file).read_bytes()
             self._seen.add(file)

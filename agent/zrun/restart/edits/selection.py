@@ -11,8 +11,15 @@ from zrun.watch.process import own_modules
 
 _DOCUMENT_SUFFIXES: Final = (".md", ".markdown", ".rst", ".adoc")
 _DOCUMENT_NAMES: Final = ("README", "LICENSE", "CHANGELOG")
-_GENERATED_IN: Final = (env.RUN_DIR, env.SHM_DIR, "HF_MODULES_CACHE", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
-"""The variables that name a folder of zrun's, or one in which a library generates modules."""
+_GENERATED_IN: Final = (
+    env.RUN_DIR,
+    env.SHM_DIR,
+    "HF_HOME",
+    "HF_MODULES_CACHE",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "TRITON_CACHE_DIR",
+)
+"""The variables that name a folder of zrun's, or a library's cache."""
 
 
 class InputSelection:
