@@ -41,14 +41,14 @@ trainer.fit(Module(), torch.utils.data.DataLoader(torch.ones(1000, 1)))
 
 
 @pytest.mark.long
-def test_an_edit_starts_a_new_run_and_resume_says_that_it_has_no_effect(make_job):
+def test_an_edit_starts_a_new_run_and_a_resume_must_allow_it(make_job):
     job = make_job("train.py")
     (job.folder / "train.py").write_text(SCRIPT)
 
-    def run(decay, *options):
+    def run(decay, *options, status=PREEMPTED):
         (job.folder / "settings.json").write_text(str(decay))
         done = job.zrun("--nproc-per-node=1", *options, "train.py")
-        assert done.returncode == PREEMPTED, done.stderr
+        assert done.returncode == status, done.stderr
         return done.stdout + done.stderr
 
     assert "begins after 0 with 0.5" in run(0.5)
@@ -61,10 +61,10 @@ def test_an_edit_starts_a_new_run_and_resume_says_that_it_has_no_effect(make_job
     assert "begins after 0 with 0.25" in changed
     assert f"settings.json was edited, {job.folder}/out was deleted; starting over (--resume={first} " in changed
 
-    resumed = run(0.25, f"--resume={first}")
-    assert ("with 0.5" in resumed, "begins after 0" in resumed) == (True, False)
-    assert "settings.json was edited since the previous attempt" in resumed
-    assert "no effect on a resumed training: weight_decay of group 0 was 0.5, not 0.25" in resumed
+    refused = run(0.25, f"--resume={first}", status=100)
+    assert "begins after" not in refused
+    assert "settings.json was edited since the previous attempt" in refused
+    assert "other optimizer settings: weight_decay of group 0 was 0.5, not 0.25" in refused
 
 
 @pytest.mark.long
@@ -84,5 +84,5 @@ def test_an_edit_that_only_the_optimizer_shows_starts_a_new_run_too(make_job):
     assert f"weight_decay of group 0 was 0.5, not 0.25; starting over (--resume={first} " in changed
     assert ("begins after 0 with 0.25" in changed, "with 0.5" in changed) == (True, False)
     assert [word for word in ("Traceback", "ResumeRiskError", "FAILED") if word in changed] == []
-    resumed = run(0.25, f"--resume={first}")
-    assert ("with 0.5" in resumed, "begins after 0" in resumed, "have no effect" in resumed) == (True, False, True)
+    resumed = run(0.25, f"--resume={first}", "--allow-changed=optimizer")
+    assert ("with 0.25" in resumed, "begins after 0" in resumed, "have no effect" in resumed) == (True, False, False)

@@ -113,6 +113,8 @@ def make_trainer(monkeypatch, tmp_path, install):
 
         def _load_from_checkpoint(self, resume_from_checkpoint): ...
 
+        def _load_optimizer_and_scheduler(self, checkpoint): ...
+
         def _save_checkpoint(self):
             write_trainer(tmp_path / "out", self.state.global_step)
 

@@ -77,13 +77,15 @@ def test_a_new_run_gives_way_on_two_nodes_of_slurm(make_job, slurm):
     assert "FAILED" not in job.output()
 
 
-def test_a_session_says_that_an_edited_rate_has_no_effect(make_job):
+def test_a_session_takes_an_edited_rate_only_if_that_is_allowed(make_job):
     job = make_job("train.py 0.125", nproc=1)
     (job.folder / "train.py").write_text(RECORD + SESSION)
     assert job.run() == 105, job.story()
 
     job_file = job.folder / "job.yaml"
     job_file.write_text(job_file.read_text().replace("0.125", "0.5"))
-    assert job.run() == 0, job.story()
+    assert job.run() == 100, job.story()
+    assert "other optimizer settings: lr of group 0 was 0.125, not 0.5" in job.output()
+    assert job.run("--resume", "--allow-changed", "optimizer") == 0, job.story()
     assert steps_of(job) == list(range(1, 101))
-    assert "no effect on a resumed training: lr of group 0 was 0.125, not 0.5" in job.output()
+    assert "continues with new settings: lr of group 0 was 0.125, not 0.5" in job.output()

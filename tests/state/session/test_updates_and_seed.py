@@ -158,4 +158,7 @@ def test_the_stored_record_has_its_first_format(run, tmp_path):
         "seed": 5,
         "updates": 4,
         "variables": {"counters": {"main:count": 8}, "unsaved": {}},
+        "optimizer": stamp(
+            {"groups": [{"lr": 0.1, "betas": [0.9, 0.999], "eps": 1e-08, "weight_decay": 0}], "global_batch": 4}
+        ),
     }

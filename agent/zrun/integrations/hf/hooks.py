@@ -61,6 +61,7 @@ def wrap_methods(patches: Patches) -> None:
     wrappers: dict[str, _Original] = {
         "Trainer.train": _train,
         "Trainer._load_from_checkpoint": _load_from_checkpoint,
+        "Trainer._load_optimizer_and_scheduler": _load_optimizer_and_scheduler,
         "Trainer.set_initial_training_values": _set_initial_training_values,
         "CallbackHandler.on_train_begin": _on_train_begin,
         "CallbackHandler.on_epoch_begin": _on_epoch_begin,
@@ -201,6 +202,13 @@ def _load_from_checkpoint(original: _Original, trainer: Any, /, *args: Any, **kw
 
 
 @_outermost
+def _load_optimizer_and_scheduler(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    if (call := _call_of(trainer)) is not None and not call.is_training:
+        call.guards.checkpoints.call(call.note_built_optimizer)
+    return original(trainer, *args, **kwargs)
+
+
+@_outermost
 def _set_initial_training_values(original: _Original, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Adjust the number of epochs that Trainer plans. A resumed training that had already finished gets none."""
     values = original(trainer, *args, **kwargs)
@@ -216,6 +224,8 @@ def _on_train_begin(original: _Original, handler: Any, /, *args: Any, **kwargs: 
     _wrap_replaced_methods()
     call = _call_of(handler)
     loop = _loop_of(handler)
+    if call is not None:
+        call.guards.checkpoints.call(call.settle_optimizer_settings)
     if loop is not None:
         loop.guard.call(loop.wrap_reads, _get_batch_samples)  # also hook a subclass's override of `get_batch_samples`
         loop.guard.call(loop.restore)

@@ -34,7 +34,14 @@ from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.model_changes import ModelChanges
-from zrun.restart.resume.source import ResumeSource, await_set_ups, choose_source, find_samples
+from zrun.restart.resume.optimizer_settings import Built
+from zrun.restart.resume.source import (
+    ResumeSource,
+    await_set_ups,
+    choose_source,
+    find_samples,
+    settle_optimizer_settings,
+)
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.rank.context import current_rank
 
@@ -256,6 +263,27 @@ class TrainCall:
             self._epochs_to_put_back = loop_plan.epochs
         # The first of Trainer's values is the number of epochs.
         return (0 if is_finished else loop_plan.epochs, *values[1:])
+
+    def note_built_optimizer(self) -> None:
+        """Read the optimizer's settings before a load overwrites them. DeepSpeed has loaded its own by then."""
+        trainer = self.trainer
+        args = trainer.args
+        if getattr(trainer, "is_deepspeed_enabled", False):
+            return
+        with Guard("the check of the optimizer's settings", current_rank().warn):
+            global_batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+            built = Built.of([trainer.optimizer], [trainer.lr_scheduler], lambda: global_batch)
+            self._checkpoints.optimizer_settings.built = built
+
+    def settle_optimizer_settings(self) -> None:
+        """Call after Trainer's own load, and before zrun's, which sees to the settings itself. Collective."""
+        path = str(self._trainer_checkpoint) if self._trainer_checkpoint else None
+        if path is None:
+            self.note_built_optimizer()
+        elif self._trainer_checkpoint is True:  # Trainer has taken the newest one
+            path = str(checkpoints.folder_of(self.trainer.args, self.trainer.state.global_step))
+        if not self._restores_zrun_state:
+            settle_optimizer_settings(self._checkpoints, path, self.trainer.args.world_size)
 
     def model_loaded(self) -> None:
         """Have the verifier compare the loaded weights with the saved ones, and reload them if they differ."""

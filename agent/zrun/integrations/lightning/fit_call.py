@@ -5,6 +5,7 @@ Lightning reaches the hooks in this order:
     _fit                 surrounds the whole call, and keeps its FitCall
     _restore             chooses what to resume from, and replaces the script's `ckpt_path` accordingly
     _restore_callbacks   adapts ModelCheckpoint's loaded state, if its folder has changed
+    _note_built          reads the optimizers' settings, before a load overwrites them
     _on_run_start        restores zrun's own state, if that was chosen
     _save_checkpoint     records each checkpoint in the run directory, so that a later attempt finds it
 
@@ -33,7 +34,8 @@ from zrun.restart.resume.chooser import Lack
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.guards import TrainingGuards
 from zrun.restart.resume.model_changes import ModelChanges
-from zrun.restart.resume.source import choose_source
+from zrun.restart.resume.optimizer_settings import Built
+from zrun.restart.resume.source import choose_source, settle_optimizer_settings
 from zrun.restart.script_saves.extra_saves import is_remote
 from zrun.watch.rank.context import RankContext, current_rank
 
@@ -69,6 +71,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
     patches.around("Trainer.fit", _fit)
     patches.around("_CheckpointConnector._restore_modules_and_callbacks", _restore)
     patches.around("_CheckpointConnector.restore_callbacks", _restore_callbacks)
+    patches.around("_CheckpointConnector.restore_training_state", _note_built)
     patches.around("_FitLoop.on_run_start", _on_run_start)
     patches.around("Trainer.save_checkpoint", _save_checkpoint)
     patches.around("pl.callbacks.ModelCheckpoint._should_remove_checkpoint", _should_remove_checkpoint)
@@ -190,6 +193,24 @@ def _restore_callbacks(original: Callable[..., Any], connector: Any, /, *args: A
     return original(connector, *args, **kwargs)
 
 
+def _note_built(original: Callable[..., Any], connector: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Every fit calls this, also without a checkpoint. DeepSpeed has loaded its optimizer by then."""
+    trainer: Any = getattr(connector, "trainer", None)
+    with Guard("the check of the optimizer's settings", current_rank().warn):
+        fit = fit_of(trainer)
+        if fit.checkpoints is not None and type(trainer.strategy.model).__name__ != "DeepSpeedEngine":
+            schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+            built = Built.of(trainer.optimizers, schedulers, partial(_get_global_batch, trainer))
+            fit.checkpoints.optimizer_settings.built = built
+    return original(connector, *args, **kwargs)
+
+
+def _get_global_batch(trainer: Any) -> int:
+    batch_size = getattr(trainer.train_dataloader, "batch_size", None)
+    samples = batch_size if isinstance(batch_size, int) else 1
+    return int(samples * trainer.accumulate_grad_batches * trainer.world_size)
+
+
 def _save_checkpoint(original: Callable[..., Any], trainer: Any, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
     """Record the save for later attempts, unless it has only the weights, from which no fit can resume."""
     fit = fit_of(trainer)
@@ -229,6 +250,9 @@ def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwar
     """Start following the training, after the `on_train_start` hooks, which may freeze modules."""
     result = original(loop, *args, **kwargs)
     fit = fit_of(getattr(loop, "trainer", None))
+    if fit.checkpoints is not None and not fit.restores_zrun_state:
+        path = None if loop.trainer.ckpt_path is None else str(loop.trainer.ckpt_path)
+        fit.guards.checkpoints.call(settle_optimizer_settings, fit.checkpoints, path, loop.trainer.world_size)
     if fit.checkpoints is not None:
         fit.guards.checkpoints.call(
             fit.checkpoints.track_model, lambda: model_changes(loop.trainer), loop.trainer.optimizers

@@ -10,7 +10,10 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from zrun.core import env
+from zrun.core.diagnosis.risks import OPTIMIZER_CHANGED
 from zrun.core.guard import Guard
+from zrun.core.strings.commands import quote_command
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart import sources
 from zrun.restart.fixed_size import SizeTerms
@@ -25,12 +28,14 @@ from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_saves import FrameworkSaveLog
 from zrun.restart.resume.identity import TrainingIdentity, TrainingMatch
 from zrun.restart.resume.model_changes import FLAGS, NOT_RESTORED, ModelChanges
+from zrun.restart.resume.optimizer_settings import KEY as OPTIMIZER
+from zrun.restart.resume.optimizer_settings import OptimizerSettings
 from zrun.restart.resume.proposal import Proposer
 from zrun.restart.saves.save_interval import OtherSave
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.announcements.judge import FrameworkTerms
 from zrun.restart.script_saves.extra_saves import extra_saves_of
-from zrun.restart.verify.results import Risk
+from zrun.restart.verify.results import Risk, end_job
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.script_handlers import script_owns_exit
@@ -70,6 +75,7 @@ class FrameworkCheckpoints:
         self._tracker = tracker if leader and not script_owns_exit(self._rank) else None
         """Gives access to the ledger. It is None if this rank records nothing, as on all ranks but the leader."""
         self.format = checkpoints
+        self.optimizer_settings = OptimizerSettings(self._rank)
         self._identity = TrainingIdentity(self._rank, self._tracker, self._resume_guard)
         """Knows which of the job's trainings this is, and writes its entries to the ledger."""
         self._catalog = Catalog(self._rank, self._tracker, checkpoints)
@@ -123,7 +129,16 @@ class FrameworkCheckpoints:
 
     def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
         """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""
-        self._identity.optimizers_built(built, restored=restored)
+        # `optimizer_settings` reports a difference itself, unless it could not read the script's settings.
+        is_known = self.optimizer_settings.is_known or self.optimizer_settings.built is not None
+        self._identity.optimizers_built(built, restored=restored, warns=not is_known)
+
+    def refuse_new_optimizer_settings(self) -> None:
+        """End the job if the user has started this resume with other settings, and has not allowed them."""
+        if (changes := self.optimizer_settings.refused_changes) and self._rank.rank == 0:
+            command = quote_command(f"resume --allow-changed {OPTIMIZER}", env.get(env.JOB))
+            hint = f"to train with the new ones, run {command}; otherwise resume with the old ones"
+            end_job(self._rank, OPTIMIZER_CHANGED, f"the saved state has other optimizer settings: {changes}", hint)
 
     def match(self, saved_id: str | None) -> TrainingMatch | None:
         """On the leader: relate this call to the training `saved_id`, to which zrun's newest own state belongs."""
@@ -242,6 +257,7 @@ class FrameworkCheckpoints:
 
         with self._resume_guard:
             self._check_optimizer_settings(optimizers, restored=bool(chosen))
+        self.refuse_new_optimizer_settings()
         self._restore_flags_and_watch(create_changes, chosen)
 
         if chosen.get("unsaved"):
@@ -297,6 +313,8 @@ class FrameworkCheckpoints:
 
         if step is not None:
             fields["step"] = step
+        if self.optimizer_settings.record is not None:
+            fields[OPTIMIZER] = self.optimizer_settings.record
         # The number of ranks, and how many steps may be lost to resume on another number.
         fields |= self._rank.part(SizeTerms).describe()
         if self.get_sample_position is not None:
@@ -323,6 +341,7 @@ class FrameworkCheckpoints:
     def close(self) -> None:
         """Let go of the script's objects, because the call is over."""
         self._model_changes = None
+        self.optimizer_settings.built = None
         self.list_omitted_state = list
         self.on_failure = None
         self.get_sample_position = None

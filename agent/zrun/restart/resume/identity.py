@@ -17,6 +17,8 @@ from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.resume import call_history, call_matching
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.resume.catalog import Catalog
+from zrun.restart.resume.optimizer_settings import KEY as OPTIMIZER
+from zrun.restart.resume.optimizer_settings import NO_EFFECT
 from zrun.restart.resume.run_check import RunCheck
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
@@ -176,12 +178,13 @@ class TrainingIdentity:
         # This compares the settings with those of the interrupted predecessor above, and does nothing without one.
         # A replacing training does not resume, so it gets no warning.
         warning = "new settings apply to the rest of a resumed training, but have no effect on its optimizer or weights"
+        if OPTIMIZER in self._rank.settings.allow_changed:
+            warning = "new settings apply to the rest of a resumed training"
         self._run_check.compare_settings(self._call.settings, warning if is_same else "")
 
-    def optimizers_built(self, built: Mapping[str, str], *, restored: bool) -> None:
+    def optimizers_built(self, built: Mapping[str, str], *, restored: bool, warns: bool) -> None:
         """Record the optimizers' settings, and compare them with the earlier ones if those are to be `restored`."""
-        warning = "new optimizer settings have no effect on a resumed training"
-        self._run_check.compare_settings(built if restored else {}, warning)
+        self._run_check.compare_settings(built if restored else {}, NO_EFFECT if warns else "")
         self.record("settings", settings=built)
 
     def give_way_to_unfinished_run(self, optimizer_settings: Mapping[str, str]) -> None:

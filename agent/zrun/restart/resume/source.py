@@ -21,6 +21,7 @@ from zrun.restart.resume import chooser
 from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
+from zrun.restart.resume.optimizer_settings import KEY as OPTIMIZER
 from zrun.restart.script_saves.earlier_output import retries
 from zrun.watch.rank.attendance import Attendance
 from zrun.watch.rank.context import current_rank
@@ -147,6 +148,18 @@ def find_samples(checkpoints: FrameworkCheckpoints, path: str, world_size: int) 
         return None
     # Only the leader has the checkpoint's entry, and the other ranks contribute None.
     return next(filter(None, _gather(checkpoints.find_entry(path).get("samples"), world_size)), None)
+
+
+def settle_optimizer_settings(checkpoints: FrameworkCheckpoints, path: str | None, world_size: int) -> None:
+    """Call once the framework has loaded its checkpoint at `path`, or none. Collective."""
+    settings = checkpoints.optimizer_settings
+    if path is None:
+        settings.begin()
+        return
+    saved = checkpoints.find_entry(str(Path(path).absolute())).get(OPTIMIZER)
+    if current_rank().attempt > 1:  # only the leader has the checkpoint's entry
+        saved = next(filter(None, _gather(saved, world_size)), None)
+    settings.resume(saved)
 
 
 def _agree(checkpoints: FrameworkCheckpoints, state: Candidate | None, gather: _Gather) -> _AgreedSource:

@@ -36,6 +36,8 @@ class CheckpointCheck:
     def __init__(self, rank: RankContext, weights: Weights) -> None:
         self.preserve: Callable[[SaveId], str] | None = None
         """Keeps a save from being pruned, and returns a clause that says where it is, if any."""
+        self.has_other_rates = False
+        """The user has changed the learning rates on purpose."""
         self._rank = rank
         self._weights = weights
         self._repair_guard = Guard("the repair of resumed weights", rank.warn)
@@ -120,7 +122,8 @@ class CheckpointCheck:
         # If no torch optimizer has been seen to step, an engine such as DeepSpeed may own one.
         stepped = list(self._weights.optimizers) or self._weights.engines()
         # A scheduler may step after the save. So the sampled rates are final only if training had continued by then.
+        sample = {**reference.optimizer, "rates": []} if self.has_other_rates else reference.optimizer
         results = optimizer_state.compare_with_save(
-            reference.optimizer, stepped, is_own=self._weights.is_own(reference), has_final_rates=reference.continued
+            sample, stepped, is_own=self._weights.is_own(reference), has_final_rates=reference.continued
         )
         report_all(self._rank, results)

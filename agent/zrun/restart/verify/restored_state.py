@@ -22,6 +22,11 @@ class RestoredState:
         self._state = weakref.ref(state)
         self._digest = digests.take(_weights_of(state))
 
+    def sample_optimizers(self) -> None:
+        """Take their sample again, because zrun itself has changed them."""
+        if (state := self._state()) is not None:
+            self._optimizer_sample = optimizer_state.take(state.optimizers.values())
+
     def check(self, *, after_hooks: bool) -> None:
         """Compare the state with the samples.
 

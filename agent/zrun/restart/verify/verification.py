@@ -55,7 +55,7 @@ class Verifier:
     def __init__(self, rank: RankContext) -> None:
         self.guard = Guard("the check of resumed weights", rank.warn)
         self.has_other_steps = False
-        """The global batch has changed, so repeated steps cannot be compared."""
+        """The global batch or the optimizers' settings have changed, so repeated steps cannot be compared."""
         self._has_other_weights = False
         """The script resumes from an average on purpose, so nothing can be compared."""
 
@@ -143,6 +143,7 @@ class Verifier:
         self._match_at_load = None
         self._restored = None
         self.has_other_steps = False
+        self._checkpoint_check.has_other_rates = False
         self._step_checks.to_record.clear()
         self._step_checks.stop_comparing()
 
@@ -221,6 +222,14 @@ class Verifier:
         """Compare no repeated step of this training, because its global batch has changed."""
         self.has_other_steps = True
         self._step_checks.stop_comparing()
+
+    def expect_other_rates(self) -> None:
+        """Compare neither the learning rates nor the repeated steps, because the optimizers have new settings."""
+        self.expect_other_steps()
+        self._checkpoint_check.has_other_rates = True
+        if self._restored is not None:
+            with self.guard:
+                self._restored.sample_optimizers()
 
     def expect_other_weights(self) -> None:
         """Compare nothing after a resume, and only continue the count of steps."""

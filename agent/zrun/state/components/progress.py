@@ -24,7 +24,10 @@ class Progress:
     strategy: str = ""
     """How the model is distributed, such as "ddp" or "fsdp"."""
     session: dict[str, Any] = field(default_factory=dict)
-    """Since 0.8.0, a Session's `seed` from its script, its `updates`, and the audit's record of its `variables`."""
+    """Since 0.8.0, a Session's `seed` from its script, its `updates`, and the audit's record of its `variables`.
+
+    Since 0.11.0, also the record of its `optimizer` settings.
+    """
     rng: str | None = None
     """In a restored progress, the `rng` with which a Session has saved it."""
 

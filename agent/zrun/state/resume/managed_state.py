@@ -34,6 +34,7 @@ from zrun.restart.resume import failed_restores, settings
 from zrun.restart.resume.chooser import Candidate
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.identity import TrainingMatch
+from zrun.restart.resume.optimizer_settings import KEY as OPTIMIZER
 from zrun.restart.resume.source import Saved
 from zrun.restart.saves.extra_saver import ExtraSaver
 from zrun.restart.saves.save_adapter import SaveAdapter
@@ -285,6 +286,11 @@ class ManagedTraining(Saver):
             )
 
         verifier_of(context).framework_restored(SaveId(restored.run_state["attempt"], restored.step))
+        optimizer_settings = self._framework_checkpoints.optimizer_settings
+        optimizer_settings.resume(restored.run_state.get(OPTIMIZER))
+        self._framework_checkpoints.refuse_new_optimizer_settings()
+        restored.run_state[OPTIMIZER] = optimizer_settings.record
+
         self._generators = rng.capture()
         self._sequence.values = restored.run_state
         self._align_steps(saved.step, job_step=restored.step)
@@ -406,6 +412,7 @@ class ManagedTraining(Saver):
             "attempt": self._context.attempt,
             "step": step,
             "position": position,
+            OPTIMIZER: self._framework_checkpoints.optimizer_settings.record,
         }
 
     # Overrides of Saver. `safe_point` has the Training end the step, which calls `snapshot` and then `save`.

@@ -21,11 +21,14 @@ from torch.optim import Optimizer
 
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.batches.data_cursor import DataCursor
-from zrun.core.errors import UsageError
+from zrun.core.diagnosis.error_codes import ErrorCode
+from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.formats.metrics.losses import LOSS, is_training_loss
 from zrun.restart.losses import LossMonitor, NoLossMonitor
+from zrun.restart.resume.optimizer_settings import KEY as OPTIMIZER
+from zrun.restart.resume.optimizer_settings import Built, OptimizerSettings
 from zrun.restart.resume.settings import of_groups
 from zrun.restart.script_saves.hooks import session_begins
 from zrun.restart.verify.verification import verifier_of
@@ -94,6 +97,8 @@ class Loop:
         self._rng = components.feeder.generators
         self._previewed: Progress | None = None
         """The state that the job is expected to resume from."""
+        self._optimizer_settings = OptimizerSettings(context)
+        self._has_common_settings = False
         self._variables: dict[str, Any] = {}
         """The audit's record of the script's variables. It refreshes this dict while a save captures the state."""
 
@@ -220,8 +225,10 @@ class Loop:
         # The optimizers' settings as the script has built them, before the restore overwrites them.
         settings_guard = Guard("the check of the optimizer's settings", context.warn)
         built_settings = settings_guard.call(of_groups, self.train_state.param_groups())
+        self._note_built_optimizers(fingerprint, settings_guard)
         restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
-        if built_settings is not None:
+        self._settle_optimizer_settings(restored)
+        if built_settings is not None and (restored is None or self._optimizer_settings.record is None):
             with settings_guard:
                 restored_settings = of_groups(self.train_state.param_groups()) if restored else None
                 optimizer_settings.check(context, built_settings, restored_settings)
@@ -238,6 +245,31 @@ class Loop:
             restored.session = self.progress().session  # an import has none, and may be saved at once
         self.saver.save_initial(restored)
         self._prepare_steps(restored, settings.sync_steps)
+
+    def _note_built_optimizers(self, fingerprint: dict[str, Any], guard: Guard) -> None:
+        """Read the settings that the restore is about to overwrite. Collective."""
+        batching = fingerprint.get("batching", {})
+        global_batch = fingerprint.get("global_batch") or batching.get("batch") or self._world_size
+        state = self.train_state
+        built = guard.call(Built.of, state.optimizers.values(), state.stateful.values(), lambda: global_batch)
+        self._optimizer_settings.built = built
+        self._has_common_settings = len(self._ranks.gather_distinct(built and built.settings)) == 1
+
+    def _settle_optimizer_settings(self, restored: Progress | None) -> None:
+        """Apply the script's new settings after a restore. Raises CheckpointError if the user must decide."""
+        settings = self._optimizer_settings
+        if restored is None:
+            settings.begin()
+        else:
+            saved = restored.session.get(OPTIMIZER) if self._has_common_settings else None
+            settings.resume(saved, warns_without_record=False)
+        if settings.refused_changes:
+            raise CheckpointError(
+                f"the saved state has other optimizer settings: {settings.refused_changes}",
+                hint=f"train with the new ones with --allow-changed {OPTIMIZER}, or start over with --fresh",
+                code=ErrorCode.CHECKPOINT_MISMATCH,
+                changed_keys=[OPTIMIZER],
+            )
 
     def _prepare_steps(self, restored: Progress | None, sync_steps: list[int]) -> None:
         """Start what accompanies each step: the audit, snapshots, checkpoints and the watch on the device."""
@@ -405,12 +437,16 @@ class Loop:
     # Called by the StateSaver, to learn where the loop is
 
     def progress(self) -> Progress:
+        session = {"seed": self._seed.of_script, "updates": self.updates.count, "variables": self._variables}
+        # Only rank 0's record is saved, and the stages of a pipeline have other groups.
+        if self._has_common_settings and (record := self._optimizer_settings.record) and record["groups"]:
+            session[OPTIMIZER] = record
         return Progress(
             self.step,
             batch=self.batch_id,
             run_state=dict(self.run_state.values),
             quarantined=[*self.feeder.skipped],
-            session={"seed": self._seed.of_script, "updates": self.updates.count, "variables": self._variables},
+            session=session,
         )
 
     def cursor_later(self) -> Callable[[], DataCursor]:

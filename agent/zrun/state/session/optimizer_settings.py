@@ -1,4 +1,7 @@
-"""Warns if a resumed script has built its optimizers with new settings, which the restore has overwritten.
+"""Warns of new optimizer settings after the restore of a state that has no record of the old ones.
+
+Such a state is an import, is from a release up to 0.10.0, or has ranks with different settings. For any other, see
+restart/resume/optimizer_settings.py.
 
 Say that a training began with lr=0.1, and its schedule has reached 0.03. The user changes the script to lr=0.2 and
 resumes, which restores 0.03. That value would also differ from an unedited script's. So the original 0.1 is kept in a

@@ -12,6 +12,7 @@ CONSEQUENCES: Final = {
     "replicas-diverged": "the ranks no longer train the same model",
     "data-differs-across-ranks": "the training loses or repeats samples",
     "another-training": "the command cannot continue its earlier run",
+    "optimizer-changed": "the resume would ignore the new optimizer settings",
     "unfinished-training": "a new run could overwrite an unfinished one",
     "training-repeated": "a restart would repeat the training",
     "files-edited": "a restart would run other code or settings",

@@ -139,6 +139,7 @@ _GRAPH_METHODS: Final = {
 }
 _ENDS_RECORDING: Final = "Ends zrun's recording before the script begins its own"
 _TIMES_WAIT: Final = "Times the wait on the GPU, in one step out of eleven"
+_READS_BUILT_SETTINGS: Final = "Reads the settings that the script has given its optimizer"
 _TRAIN: Final = (
     Hook("Trainer.train", "Chooses `resume_from_checkpoint`"),
     Hook("Trainer.set_initial_training_values", "Leaves no epoch to run after a resume from the final checkpoint"),
@@ -794,6 +795,7 @@ _LIBRARIES: Final = (
             *_TRAIN,
             Hook("Trainer._save_checkpoint", "Records the checkpoint as this job's"),
             Hook("Trainer._load_from_checkpoint", "Loads an adapter of `add_adapter` after a restart", required=False),
+            Hook("Trainer._load_optimizer_and_scheduler", _READS_BUILT_SETTINGS, required=False),
         ),
         needs=("checkpoint-tracking",),
         layer=Layer.RESTART,
@@ -900,6 +902,7 @@ _LIBRARIES: Final = (
             Hook("Trainer.fit", "Identifies the training"),
             Hook("_CheckpointConnector._restore_modules_and_callbacks", "Chooses `ckpt_path`"),
             Hook("_CheckpointConnector.restore_callbacks", "Keeps the best models in a new folder", required=False),
+            Hook("_CheckpointConnector.restore_training_state", _READS_BUILT_SETTINGS, required=False),
             Hook("_FitLoop.on_run_start", "Restores module flags"),
             Hook("Trainer.save_checkpoint", "Records the checkpoint as this job's"),
             Hook(

@@ -15,6 +15,7 @@ from zrun.core.diagnosis.risks import (
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
     ONLY_REPORTED,
+    OPTIMIZER_CHANGED,
     OUTSIDE_RANKS,
     PUT_BACK,
     TRAINING_REPEATED,
@@ -34,12 +35,20 @@ from zrun.wire.risks import ResumeRisk, should_add
 _FATAL = {
     WEIGHTS_NOT_RESTORED: "the resume did not restore the weights",
     ANOTHER_TRAINING: "the settings have changed",
+    OPTIMIZER_CHANGED: "the optimizer's settings have changed",
     UNFINISHED_TRAINING: "its training has an unfinished run",
     TRAINING_REPEATED: "the restart would repeat the training",
     EDITED_TRAINING: "the files have been edited for another training",
     FILES_EDITED: "the files have been edited",
 }
-_OF_NO_RESUME = (ANOTHER_TRAINING, UNFINISHED_TRAINING, TRAINING_REPEATED, EDITED_TRAINING, FILES_EDITED)
+_OF_NO_RESUME = (
+    ANOTHER_TRAINING,
+    OPTIMIZER_CHANGED,
+    UNFINISHED_TRAINING,
+    TRAINING_REPEATED,
+    EDITED_TRAINING,
+    FILES_EDITED,
+)
 """These end the job in the place of a resume, so they are not listed among the risks of its resumes."""
 
 

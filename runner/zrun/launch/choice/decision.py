@@ -118,5 +118,7 @@ def describe_changes(run: PastRun) -> str:
     # Only a run that has neither begun nor saved is sure to have no checkpoint. Any other may have an unknown one.
     if run.state in {"", JobState.PENDING} and run.saved_work is SavedWork.NONE:
         return changes
-    effect = "Whatever a checkpoint restores, such as the learning rate, keeps its saved value"
+    effect = (
+        "Whatever a checkpoint restores keeps its saved value, and a new learning rate needs --allow-changed optimizer"
+    )
     return f"{changes}. {effect}; --fresh starts over"
