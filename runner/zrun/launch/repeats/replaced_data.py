@@ -74,7 +74,7 @@ def _find_replaced(folder: RunFolder, spec: JobSpec, samples: dict[str, str], wr
     if not candidates:
         return []
     # `torch.save` writes in native code, so only the ledger knows of it.
-    outputs = {Path(file).resolve() for file in (*written, *finished_launches.saved_files(folder))}
+    outputs = {path.resolve() for path in (*written, *map(Path, finished_launches.saved_files(folder)))}
     return [str(path) for path in candidates if path.resolve() not in outputs]
 
 
