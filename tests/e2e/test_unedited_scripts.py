@@ -39,7 +39,10 @@ def test_weights_files_and_environment_equal_torchruns(make_job, tmp_path):
 @pytest.mark.long
 def test_restart_args_resume_a_script_in_a_standby_with_its_seeds_and_logs_intact(make_job):
     job = make_job(
-        str(UNEDITED / "resume_flag.py"), restart="args: [--resume]", standby=True, extra="watchdog: {step: 5m}\n"
+        str(UNEDITED / "resume_flag.py"),
+        restart="args: [--resume], max_restarts: 3",
+        standby=True,
+        extra="watchdog: {step: 5m}\n",
     )
     (job.folder / "hold").touch()
     job.start()

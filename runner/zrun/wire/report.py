@@ -147,6 +147,8 @@ class Protection(msgspec.Struct, frozen=True):
     """The attributes of its datasets that change, and that a resume would not restore."""
     has_save_to_pass: bool = False
     """The script has taken no step, but has saved, and a restart would get `restart.args` for that save."""
+    stop_reason: str = ""
+    """Why the ranks would end an automatic restart, if they know that it would spoil the training."""
 
 
 class MemoryCopy(msgspec.Struct, frozen=True):

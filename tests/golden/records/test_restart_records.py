@@ -11,12 +11,14 @@ import torch
 from zrun.core import split_runs
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.script_saves import restart_undo, ultralytics_calls
+from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.save_replay import replay_early_saves
 from zrun.restart.script_saves import digest
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.resumption.initial_state import InitialState
+from zrun.restart.verify.references import Beginning, References
 from zrun.spec.job import spec_from_dict
 
 
@@ -145,3 +147,14 @@ def test_a_budget_asks_only_for_the_restarts_after_its_own_fault():
     stored = {"policy": "on-failure", "request_explicit": True, "requesting_budgets": ["hang"]}
     restart = spec_from_dict({"name": "golden", "run": ["train.py"], "restart": stored}).restart
     assert (restart.is_requested_for("hang"), restart.is_requested_for("crash")) == (True, False)
+
+
+@pytest.mark.parametrize("has_beginning", [False, True])
+def test_a_reference_has_the_jobs_beginning_since_the_release_after_0_10_0(tmp_path, has_beginning):
+    weights = {"0": "1:" + "0000803f" * 8}
+    stored = {"rank": 0, "world_size": 1, "named": False, "saved": {"0": "1:" + "00000040" * 8}}
+    if has_beginning:
+        stored["beginning"] = {"weights": weights, "rates": [0.1, 0.2, 0.3], "highest_rate": 0.5, "epoch_steps": 20}
+    write(tmp_path / "node-a/weights/1-40-0.json", json.dumps(stored))
+    expected = Beginning(weights, [0.1, 0.2, 0.3], 0.5, 20) if has_beginning else Beginning()
+    assert References(tmp_path / "node-a", 0).read(SaveId(1, 40)).beginning == expected

@@ -323,8 +323,8 @@ def test_a_session_is_followed_too(restart):
     assert read_output() == before
 
 
-def test_an_ordinary_restart_keeps_nothing(restart):
-    second = restart(late_error=[])
+def test_a_restart_that_zrun_would_not_end_keeps_nothing(restart):
+    second = restart(late_error=[], restarts_requested=True)
     RESULTS.write_text("new")
     assert not STORE.exists()
     assert undo(second) is None

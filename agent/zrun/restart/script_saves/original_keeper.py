@@ -3,6 +3,8 @@
 zrun may end a restart that follows an error after the training. It no longer puts anything back once the script has
 resumed, or has gone on past its first save or its first WARM_UP_STEPS steps.
 
+The same holds for a restart that may turn out to be back at the job's beginning; see verify/beginning.py.
+
 formats/script_saves/originals.py has the store.
 """
 
@@ -27,6 +29,8 @@ from zrun.formats.script_saves.originals import Originals, Version, version_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
 from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify.beginning import is_reset_fatal
+from zrun.restart.verify.verification import verifier_of
 
 _MAX_NOTED: Final = 1000
 """Further files that the process creates or appends to get no record."""
@@ -72,7 +76,8 @@ class OriginalKeeper:
         requested_attempt = self._rank.settings.requested_attempt
         entries = [entry for entry in tracker.entries if entry["attempt"] > requested_attempt]
         first_attempt = originals.find_open_restart(entries)
-        if first_attempt is not None or self._rank.settings.late_error:
+        may_spoil_training = bool(tracker.earlier_files) and is_reset_fatal(self._rank)
+        if first_attempt is not None or self._rank.settings.late_error or may_spoil_training:
             with self._guard:
                 self._begin(first_attempt or self._rank.attempt)
 
@@ -113,7 +118,8 @@ class OriginalKeeper:
         with self._guard, self._tracker.paused(), self._lock:
             # zrun may still end the restart in its first step.
             has_resumed = self._steps > 1 and (step > self._steps or self._tracker.resumption.has_resumed())
-            if has_resumed or self._has_saved or self._steps > WARM_UP_STEPS:
+            has_gone_on = has_resumed or self._has_saved or self._steps > WARM_UP_STEPS
+            if has_gone_on and not verifier_of(self._rank).beginning_check.is_undecided:
                 self._go_on()
             self._note_finished_writes()
 

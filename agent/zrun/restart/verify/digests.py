@@ -149,5 +149,9 @@ def _with_roundings(entry: str) -> set[str]:
     return {entry, *(f"{shape}:{_encode(values.to(dtype).tolist())}" for dtype in (torch.float16, torch.bfloat16))}
 
 
+def count_elements(entry: str) -> int:
+    return math.prod(int(length) for length in _shape(entry).split("x") if length)
+
+
 def _shape(entry: str) -> str:
     return entry.partition(":")[0]

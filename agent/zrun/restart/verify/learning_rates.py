@@ -38,11 +38,7 @@ class LearningRates:
 
     def start_comparing(self, attempt: int, resumed_step: int) -> None:
         """Compare the steps after `resumed_step` with those of `attempt`."""
-        self._expected = defaultdict(list)
-        for line in self._recorder.read_rates(attempt):
-            for step, rates in line["updates"]:
-                if step > resumed_step:
-                    self._expected[step].append(rates)
+        self._expected = read_recorded_rates(self._recorder, attempt, resumed_step)
 
     def stop_comparing(self) -> None:
         self._expected = {}
@@ -54,12 +50,7 @@ class LearningRates:
         if self._updates_in_step > _MAX_UPDATES_PER_STEP:
             return []
 
-        rates = []
-        for group in getattr(optimizer, "param_groups", ())[:_MAX_GROUPS]:
-            rate: Any = group.get("lr")
-            # A rate in a GPU tensor goes unchecked, because reading it would make the host wait for the device.
-            if isinstance(rate, (float, Real)) or getattr(rate, "is_cpu", False):
-                rates.append(float(rate))
+        rates = read_rates(optimizer)
         self._unwritten.append((step, rates))
         if at_once or time.monotonic() - self._written_at >= _WRITE_EVERY_S:
             self._write()
@@ -80,6 +71,26 @@ class LearningRates:
         self.stop_comparing()
         message = f"after the resume, the learning rate of step {step} is {differences[0]}"
         return [FoundRisk(Risk.LEARNING_RATE_DIFFERS, message, hint_for(Risk.OPTIMIZER_DIFFERS))]
+
+
+def read_rates(optimizer: Any) -> list[float]:
+    rates = []
+    for group in getattr(optimizer, "param_groups", ())[:_MAX_GROUPS]:
+        rate: Any = group.get("lr")
+        # A rate in a GPU tensor goes unchecked, because reading it would make the host wait for the device.
+        if isinstance(rate, (float, Real)) or getattr(rate, "is_cpu", False):
+            rates.append(float(rate))
+    return rates
+
+
+def read_recorded_rates(recorder: StepRecorder, attempt: int, after: int) -> dict[int, list[list[float]]]:
+    """Return, for each step `after` a given one, the rates of each of its updates in `attempt`."""
+    recorded = defaultdict(list)
+    for line in recorder.read_rates(attempt):
+        for step, rates in line["updates"]:
+            if step > after:
+                recorded[step].append(rates)
+    return recorded
 
 
 def _find_difference(rates: list[float], earlier: list[float]) -> str:

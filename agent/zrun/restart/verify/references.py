@@ -26,6 +26,20 @@ _FREE_SPACE_FACTOR: Final = 8
 """A correction needs this many times its size free, to leave room for the next checkpoint with its optimizer state."""
 
 
+@dataclass(frozen=True)
+class Beginning:
+    """How the job's training began, as far as that is known; see beginning.py."""
+
+    weights: Digest = field(default_factory=dict)
+    """The digest of the weights before their first update."""
+    rates: list[float] = field(default_factory=list)
+    """The learning rates of the first steps. Of several groups, the highest rate counts."""
+    highest_rate: float = 0.0
+    """The highest of any step so far."""
+    epoch_steps: int = 0
+    """The steps that were complete when a loader first reached its end, or 0."""
+
+
 @dataclass
 class Reference:
     """Samples of one rank's state at one save. It is stored as JSON, and readers ignore unknown keys.
@@ -46,6 +60,11 @@ class Reference:
     optimizer: Sample | None = None
     continued: bool = False
     """Whether this is the second write. `optimizer` then has the learning rates that a scheduler set after the save."""
+    beginning: Beginning = field(default_factory=Beginning)
+
+
+def _known_fields(kind: type, stored: Mapping[str, Any]) -> dict[str, Any]:
+    return {member.name: stored[member.name] for member in fields(kind) if member.name in stored}
 
 
 class References:
@@ -88,8 +107,8 @@ class References:
         if not stored:
             return None
 
-        known_fields = {member.name: stored[member.name] for member in fields(Reference) if member.name in stored}
-        return Reference(**known_fields)
+        beginning = Beginning(**_known_fields(Beginning, stored.get("beginning", {})))
+        return Reference(**_known_fields(Reference, stored) | {"beginning": beginning})
 
     def keep_only(self, saves: Collection[SaveId]) -> None:
         """Delete the references that this process has written for any other saves."""

@@ -6,10 +6,12 @@ from contextlib import suppress
 from enum import Enum
 from typing import Final, NamedTuple, NoReturn
 
+from zrun.core import env
 from zrun.core.compat import StrEnum
 from zrun.core.diagnosis.risks import SESSION_ADVICE, WEIGHTS_NOT_RESTORED, ResumeRiskError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
+from zrun.core.strings.commands import quote_command
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import StepSource, training_of
 
@@ -138,6 +140,10 @@ def end_job(rank: RankContext, risk: str, what: str, hint: str) -> NoReturn:
         rank.report_risk(risk, what, hint)
     time.sleep(_KILLED_WITHIN_S)
     raise ResumeRiskError(what, hint)  # no coordinator has answered
+
+
+def describe_resume_command() -> str:
+    return quote_command("resume", env.get(env.JOB))
 
 
 def hint_for(risk: Risk) -> str:

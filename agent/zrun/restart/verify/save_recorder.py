@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from zrun.core.ipc.heartbeat import Phase
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify import digests, optimizer_state
+from zrun.restart.verify.beginning import BeginningCheck
 from zrun.restart.verify.digests import Digest
 from zrun.restart.verify.references import Reference, References
 from zrun.restart.verify.weights import Weights
@@ -35,10 +36,11 @@ class UnfinishedSave(NamedTuple):
 class ReferenceRecorder:
     """Writes one rank's references: `record` at each file of a save, and `complete` before the next update."""
 
-    def __init__(self, rank: RankContext, weights: Weights) -> None:
+    def __init__(self, rank: RankContext, weights: Weights, beginning: BeginningCheck) -> None:
         self.open_save: UnfinishedSave | None = None
         self._rank = rank
         self._weights = weights
+        self._beginning = beginning
         self._changes_weights = False
         """The script has been seen to change its weights between a save and the next step."""
         self._spent_s = 0.0
@@ -77,6 +79,7 @@ class ReferenceRecorder:
         changed = {name: digest[name] for name in digests.compare(reference.saved, digest).different}
         self._changes_weights |= bool(changed)
         optimizer = self._sample_optimizers()
+        reference = replace(reference, beginning=self._beginning.record)  # the epoch may have ended since the save
         references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
 
         # If weights have changed, the checkpoint lacks those that training continues from. Store them in full, so that
@@ -101,6 +104,7 @@ class ReferenceRecorder:
             saved=digest,
             reliable=not (self._changes_weights or swaps_weights),
             optimizer=self._sample_optimizers(),
+            beginning=self._beginning.record,
         )
 
     def _digest(self) -> Digest:

@@ -20,7 +20,9 @@ from typing import Any
 from zrun.core.guard import Guard
 from zrun.core.hooks import optimizer_steps
 from zrun.formats.script_saves.history import SaveId
+from zrun.restart.verify.beginning import BeginningCheck
 from zrun.restart.verify.checkpoint_check import CheckpointCheck, Match
+from zrun.restart.verify.learning_rates import read_recorded_rates
 from zrun.restart.verify.references import Reference, References
 from zrun.restart.verify.repeated_steps import RepeatedSteps
 from zrun.restart.verify.restored_state import RestoredState
@@ -69,7 +71,9 @@ class Verifier:
         self._training = training_of(rank)
         self._steps = optimizer_steps_of(rank)
         self._weights = Weights(rank)
-        self._reference_recorder = ReferenceRecorder(rank, self._weights)
+        self.beginning_check = BeginningCheck(rank, self._weights)
+        self._beginning_guard = Guard("the comparison with the job's first steps", rank.warn)
+        self._reference_recorder = ReferenceRecorder(rank, self._weights, self.beginning_check)
         """Writes the references. Its `open_save` is a save after which training has not continued yet."""
         self._checkpoint_check = CheckpointCheck(rank, self._weights)
         self._step_checks = StepChecks(rank, self._weights)
@@ -86,6 +90,7 @@ class Verifier:
 
         self._training.update_listeners.append(self._training_continues)
         self._training.epoch_listeners.append(self._step_checks.epoch_ended)
+        self._training.epoch_listeners.append(self.beginning_check.epoch_ended)
 
     @cached_property
     def recorder(self) -> StepRecorder:
@@ -275,11 +280,24 @@ class Verifier:
         if has_pending_work and not self.guard.disabled:
             self._continue_from_state(optimizer, is_new_optimizer=is_new_optimizer)
 
+        follows_script_saves = self._references is not None and not self._training.uses_session
+        if optimizer is not None and follows_script_saves and not self._beginning_guard.disabled:
+            with self._beginning_guard:
+                self._follow_beginning(optimizer, is_new_optimizer=is_new_optimizer)
+
         checks = self._step_checks
         has_step_checks = checks.to_record or checks.is_recording or checks.repeated_steps_check or checks.rates
         if optimizer is not None and has_step_checks and not self.guard.disabled:
             with self.guard:
                 checks.before_update(optimizer)
+
+    def _follow_beginning(self, optimizer: Any, *, is_new_optimizer: bool) -> None:
+        if self.guard.disabled:  # no reference would get the record
+            return
+        if is_new_optimizer and not is_capturing() and not optimizer_steps.may_notify_after_update(optimizer):
+            self.beginning_check.sample_weights()
+        if self._steps.may_complete_step(optimizer):
+            self.beginning_check.before_update(optimizer)
 
     def _continue_from_state(self, optimizer: Any, *, is_new_optimizer: bool) -> None:
         """Complete the record of a save, and compare the state of a resume."""
@@ -321,6 +339,7 @@ class Verifier:
         check = self._checkpoint_check
         match = check.best_match(resume, comparable=comparable)
         save = match.save
+        self.beginning_check.take_over(match.reference)
         if resume.has_shared_references:  # all ranks see the same references, so they continue the count alike
             self._steps.continue_from(save.step, after_warm_up=resume.after_warm_up)
         if self._has_other_weights:
@@ -328,6 +347,10 @@ class Verifier:
         # The script had changed its weights after the save, as by swapping out averaged ones. Try to repeat that.
         if match.comparison.different and match.reference.changed:
             match = check.repair(resume, match, self._references)
+
+        if not resume.is_caused_by_zrun:  # otherwise any difference ends the job
+            with self._beginning_guard:
+                self.beginning_check.compare_weights(resume.source, match.reference, match.comparison)
 
         risks_before = self._rank.count_risks()
         check.report_weights(resume, match)
@@ -338,6 +361,10 @@ class Verifier:
         # trainings, or have another global batch. They then go unchecked.
         if self._training.step != save.step or resume.of_later_training or self.has_other_steps:
             return
+        if self._rank.rank == 0:  # no other records its rates
+            with self._beginning_guard:
+                earlier_rates = read_recorded_rates(self.recorder, save.attempt, save.step)
+                self.beginning_check.expect_rates(resume.source, save.step, earlier_rates)
         if self._rank.count_risks() == risks_before:
             self._step_checks.compare_after_checkpoint(save, match.reference)
         else:  # other losses and rates would only follow from the difference that has been reported

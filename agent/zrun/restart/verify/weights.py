@@ -93,6 +93,15 @@ class Weights:
             equal=comparison.equal, different=differences, missing=[*comparison.missing, *inconclusive_keys]
         )
 
+    def find_with_values(self, differences: _Differences, entries: set[str]) -> _Differences:
+        """Return those of `compare`'s differences whose live tensor has one of the digest's `entries`."""
+        parameters = self._parameters()
+        if self.model is None:
+            parameters = live_objects.optimized_tensors([*self.optimizers, *live_objects.optimizers()])
+        matching = {key: key for key, entry in digests.take(parameters, limit=None).items() if entry in entries}
+        names = set((_with_readable_names(matching, parameters) if self.model is None else matching).values())
+        return {key: name for key, name in differences.items() if name in names}
+
     def _sample_and_compare(self, reference: Reference) -> tuple[Tensors, Digest, DigestComparison]:
         """Return the live parameters, their digest, and how that compares with the reference."""
         expected_digest = reference.saved | reference.changed

@@ -46,6 +46,8 @@ class ProtectionReporter:
         """The data is a stream that continues at the right sample only with the same number of ranks."""
         self.global_batches: list[int] = []
         """The old and the new global batch size, if the attempt has resumed with another one."""
+        self.stop_reason = ""
+        """Why zrun would end an automatic restart, if that is known."""
         self._rank = rank
         self._reported: tuple[object, ...] = ()
 
@@ -65,6 +67,12 @@ class ProtectionReporter:
         """Note the attributes of the datasets that a resume would not restore."""
         if names[:_MAX_NAMES] != self.missing:
             self.missing = names[:_MAX_NAMES]
+            self.is_due = True
+
+    def note_stop(self, reason: str) -> None:
+        """Note why zrun would end an automatic restart, or with "" that it no longer would."""
+        if reason != self.stop_reason:
+            self.stop_reason = reason
             self.is_due = True
 
     def report_no_optimizer(self) -> None:
@@ -105,6 +113,7 @@ class ProtectionReporter:
             self.global_batches,
             self.reread_s,
             self.missing,
+            self.stop_reason,
         )
         if facts != self._reported:
             self._reported = facts
@@ -119,6 +128,8 @@ class ProtectionReporter:
                 fields["reread_s"] = self.reread_s
             if self.missing:
                 fields["missing"] = self.missing
+            if self.stop_reason:
+                fields["stop_reason"] = self.stop_reason
             self._rank.note(RankEventKind.PROTECTION, **fields)
 
 

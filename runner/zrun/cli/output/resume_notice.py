@@ -155,6 +155,8 @@ def _has_trained(status: JobStatus) -> bool:
 
 def _kind_of(point: ResumePointStatus) -> tuple[object, ...]:
     """Return a key that is equal for resume points whose difference is not worth a line, such as a newer step."""
+    if stop_reason := point.get("stop_reason"):
+        return (stop_reason,)
     # While zrun saves, the source may alternate between its snapshots and a framework's checkpoints, so it is ignored.
     # What counts is whether a mirror is missing, and whether the loss of nodes would make the job start over.
     if point["zrun_saves"] and point["source"] != ResumeKind.START:

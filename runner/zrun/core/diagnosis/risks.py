@@ -24,7 +24,11 @@ EDITED_TRAINING: Final = "edited-training"
 """Always ends the job: a requeue runs edited files, which have renamed the output folder of Trainer or Lightning."""
 FILES_EDITED: Final = "files-edited"
 """Always ends the job: an automatic restart would run edited or deleted files. None of the script has run."""
-DAMAGING_RESTART: Final = frozenset({TRAINING_REPEATED, EDITED_TRAINING})
+TRAINING_RESET: Final = "training-reset"
+"""Always ends the job: an automatic restart has read a checkpoint, but has the weights or rates of the first steps."""
+SPOILING_RESTART: Final = frozenset({TRAINING_RESET})
+"""The verdict gives these as the reason why the job has not recovered from the fault before them."""
+DAMAGING_RESTART: Final = frozenset({TRAINING_REPEATED, EDITED_TRAINING}) | SPOILING_RESTART
 """When zrun ends a restart for one of these, it puts back the files that the restart has replaced or deleted."""
 PUT_BACK: Final = "files-put-back"
 """Names the files that an agent has then put back. It is no risk of its own, but extends the one that ends the job."""

@@ -185,6 +185,7 @@ class RankEventFields(TypedDict, total=False):
     loop: str
     has_loaded: bool | None
     has_save_to_pass: bool
+    stop_reason: str
     reread_s: int
     missing: list[str]
     global_batches: list[int]

@@ -13,6 +13,7 @@ cause, which `update_verdict` computes from the evidence so far.
 """
 
 from zrun.core.diagnosis.risk_consequences import describe_risk
+from zrun.core.diagnosis.risks import SPOILING_RESTART
 from zrun.core.states import ReasonCode
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
@@ -40,6 +41,7 @@ from zrun.decisions.job.recovery.restart_policy import decide
 from zrun.decisions.job.recovery.retry_save import step_to_save
 from zrun.decisions.job.recovery.save_wait import advise_grace
 from zrun.decisions.job.recovery.saved_work import describe_final_save
+from zrun.decisions.job.recovery.spoiled_training import find_unrecovered_incident
 from zrun.decisions.job.relaunch import restart_for_launch
 from zrun.decisions.job.running import succeed
 from zrun.decisions.job.start import BACKOFF
@@ -134,6 +136,9 @@ def _explain_fatal_risk(context: EventContext, risk: ResumeRisk) -> str:
     # The user needs to see the script's error, and not the restart that has only shown what it would do.
     if (incident := find_unrepeated_incident(context.job)) is not None:
         return f"{incident.headline}: not retried: {risk.what}"
+    if risk.code in SPOILING_RESTART:
+        incident = find_unrecovered_incident(context.job)
+        return f"not resumed: {risk.what}" if incident is None else f"{incident.headline}: not retried: {risk.what}"
     why = "checkpoint.strict is set" if context.spec.checkpoint.strict else "a restart would find the same"
     return f"{describe_risk(risk.code, risk.what)}; not retried: {why}"
 

@@ -18,6 +18,7 @@ from zrun.core.diagnosis.risks import (
     OPTIMIZER_CHANGED,
     OUTSIDE_RANKS,
     PUT_BACK,
+    SPOILING_RESTART,
     TRAINING_REPEATED,
     UNFINISHED_TRAINING,
     WEIGHTS_NOT_RESTORED,
@@ -33,6 +34,7 @@ from zrun.decisions.transitions import ACTIVE_STAGES
 from zrun.wire.risks import ResumeRisk, should_add
 
 _FATAL = {
+    **dict.fromkeys(SPOILING_RESTART, "the restart would spoil the training"),
     WEIGHTS_NOT_RESTORED: "the resume did not restore the weights",
     ANOTHER_TRAINING: "the settings have changed",
     OPTIMIZER_CHANGED: "the optimizer's settings have changed",
@@ -87,7 +89,8 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         if (ended := job.find_attempt(event.attempt)) is not None:
             _record_changed_files(ended, event.risk)
         return
-    if event.risk.code not in _OF_NO_RESUME and should_add(event.risk, job.resume_risks):
+    is_of_resume = event.risk.code not in _OF_NO_RESUME and event.risk.code not in SPOILING_RESTART
+    if is_of_resume and should_add(event.risk, job.resume_risks):
         job.resume_risks.append(event.risk)
 
     if attempt is None or attempt.number != event.attempt:

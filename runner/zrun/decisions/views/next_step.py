@@ -13,6 +13,7 @@ from zrun.decisions.job.recovery import outside_ranks
 from zrun.decisions.job.recovery.late_errors import find_unrepeated_incident
 from zrun.decisions.job.recovery.option_tries import leading_incident
 from zrun.decisions.job.recovery.resume_point import find_resume_point
+from zrun.decisions.job.recovery.spoiled_training import find_unrecovered_incident
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.checkpoints import saved_view
 from zrun.decisions.views.resuming import describe_point
@@ -108,6 +109,6 @@ def fatal_incident(job: Job) -> int | None:
     if job.state is not JobState.FAILED or not job.incidents:
         return None
     if job.latest_attempt and job.latest_attempt.fatal_risk:
-        incident = find_unrepeated_incident(job)
+        incident = find_unrepeated_incident(job) or find_unrecovered_incident(job)
         return None if incident is None else incident.number
     return leading_incident(job, job.incidents[-1]).number

@@ -17,6 +17,7 @@ from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_duration
 from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point
 from zrun.decisions.job.recovery.saved_work import name_step
+from zrun.decisions.job.recovery.spoiled_training import find_stop_reason
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.schema import FallbackStatus, ResumePointStatus
 
@@ -77,6 +78,10 @@ def resume_point_view(
     if reread_s:
         text += f", and read its data again for about {format_duration(reread_s)}"
 
+    stop_reason = find_stop_reason(job) if is_live and point.source is not ResumeKind.START else ""
+    if stop_reason:
+        text = f"stop, because {stop_reason}. `zrun resume {job.job}` would {text}"
+
     # Find the reason, if there is one, why the snapshot would not survive the loss of a node.
     missing_mirror = None
     if is_live and snapshot_step:
@@ -92,7 +97,7 @@ def resume_point_view(
         after_node_loss = _fallback_view(job, surviving_step or None)
 
     zrun_saves = current is not None and current.protection is not None and current.protection.saver == "zrun"
-    return {
+    view: ResumePointStatus = {
         "source": point.source.value,
         "step": point.step,
         "tier": point.tier or None,
@@ -108,6 +113,9 @@ def resume_point_view(
         "after_allocation_loss": _fallback_view(job, None) if is_live else None,
         "text": text,
     }
+    if stop_reason:
+        view["stop_reason"] = stop_reason
+    return view
 
 
 def _fallback_view(job: Job, snapshot_step: int | None) -> FallbackStatus | None:

@@ -403,6 +403,8 @@ class ResumePointStatus(TypedDict):
     """Why the snapshots would not survive the loss of a node."""
     reread_s: NotRequired[int]
     """An estimate of how long the resume would read data again."""
+    stop_reason: NotRequired[str]
+    """Why a fault would stop the job, until the user resumes it. Present only if that is known."""
     after_node_loss: NotRequired[FallbackStatus | None]
     after_allocation_loss: NotRequired[FallbackStatus | None]
     text: str

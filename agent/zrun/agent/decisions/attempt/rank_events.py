@@ -209,6 +209,7 @@ def _take_protection(record: AttemptRecord, note: RankEvent) -> None:
         reread_s=note.get("reread_s", 0),
         missing=tuple(note.get("missing", ())),
         has_save_to_pass=note.get("has_save_to_pass", False),
+        stop_reason=note.get("stop_reason", ""),
     )
 
 

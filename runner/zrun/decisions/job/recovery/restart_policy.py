@@ -22,6 +22,7 @@ from zrun.decisions.job.recovery.outages import advise_on_outage, decide_wait, d
 from zrun.decisions.job.recovery.requests import Cause, asks_for_restarts
 from zrun.decisions.job.recovery.restart_rules import Match, first_match
 from zrun.decisions.job.recovery.retry_save import ended_in_retry_save
+from zrun.decisions.job.recovery.spoiled_training import find_stop_reason
 from zrun.decisions.job.recovery.suspect_nodes import (
     decide_for_hardware,
     decide_for_new_nodes,
@@ -58,6 +59,8 @@ def forbids_restarts(job: Job, cause: Cause = None) -> bool:
     """Return whether only a user's command may start another attempt, even where a restart would cost no budget."""
     if job.spec is None:
         return False
+    if find_stop_reason(job):  # the ranks would end that attempt, so a healthy one must not make way for it
+        return True
     # A script that takes no steps and appends to data files would append the same data again.
     would_repeat = bool(reason_not_to_repeat(job, cause))
     return job.spec.observe or would_repeat or _is_max_restarts_zero(job) or _would_restart_alone(job, cause)

@@ -1,0 +1,49 @@
+"""What a job says and does before and after its ranks end a restart that would spoil the training."""
+
+import pytest
+from tests.decisions.playbook import After, fails, heard, killed, running
+
+from zrun.cli.output.resume_notice import _kind_of
+from zrun.core.diagnosis.risks import SPOILING_RESTART
+from zrun.decisions.events import ProtectionReported, RiskReported
+from zrun.decisions.job.recovery.restart_policy import forbids_restarts
+from zrun.decisions.transitions import Stage
+from zrun.decisions.views.resuming import resume_point_view
+from zrun.decisions.views.status import verdict_view
+from zrun.wire.report import Protection
+from zrun.wire.risks import ResumeRisk
+
+
+def restarted():
+    return fails(running(), 1, killed(0), step=50).given(After(5.0))
+
+
+@pytest.mark.parametrize("code", sorted(SPOILING_RESTART))
+def test_the_verdict_has_the_fault_the_reason_and_the_command(code):
+    risk = ResumeRisk(code, "it would do damage", "run `zrun resume job`")
+    play = restarted().given(heard("a", "running", 2), RiskReported(2, risk))
+    assert play.job.nodes["a"].order.undo
+    verdict = verdict_view(play.given(heard("a", "idle", 2), After(5.0)).job)
+    assert (play.job.stage, verdict["incident"], verdict["resume_risks"]) == (Stage.FAILED, 1, [])
+    assert verdict["reason"].startswith(f"{play.job.incidents[0].headline}: not retried: it would do damage")
+    assert "zrun resume" in verdict["hint"]
+
+
+@pytest.mark.parametrize("reason", ["", "a restart would lose ema"])
+def test_zrun_gives_up_no_healthy_attempt_for_a_restart_that_would_be_ended(reason):
+    play = running().given(ProtectionReported(1, Protection(saver="zrun", stop_reason=reason)))
+    assert forbids_restarts(play.job) == bool(reason)
+
+
+def test_the_notice_about_resuming_announces_the_stop():
+    def notice(reason):
+        play.given(ProtectionReported(1, Protection(saver="zrun", stop_reason=reason)))
+        return resume_point_view(play.job, 40)
+
+    play = running()
+    before, after = notice(""), notice("a restart would lose ema")
+    assert (
+        after["text"] == f"stop, because a restart would lose ema. `zrun resume {play.job.job}` would {before['text']}"
+    )
+    assert _kind_of(before) != _kind_of(after), "the console would not print it"
+    assert notice("") == before
