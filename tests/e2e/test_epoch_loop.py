@@ -70,12 +70,12 @@ def test_example_matches_the_unedited_script_after_faults_and_a_preemption(make_
     assert verdict["resume_risks"] == []
 
 
-@pytest.mark.long
-def test_an_incomplete_edit_is_reported_and_ends_no_strict_job(make_job):
+def preempt_incomplete_edit(make_job, killed_attempt):
     job = make_job("train.py")
     source = (EXAMPLE / "train.py").read_text().replace(", ema=ema", "").replace("global_step = run.updates", "")
     source = source.replace("  update_average(", "  dist.get_rank() or update_average(")
     source = source.replace("EPOCHS = 6\n", f"EPOCHS = 6\n{STOP_AND_KILL}")
+    source = source.replace('("2", 1, 62)', f'("{killed_attempt}", 1, 62)')
     source = source.replace("(loss / ", "fault(run); ((1 + global_step) * loss / ")
     source = source.replace("    global_step = 0\n", "    global_step = 0\n    print('seed', torch.seed() % 2**31)\n")
     (job.folder / "train.py").write_text(source)
@@ -88,11 +88,27 @@ def test_an_incomplete_edit_is_reported_and_ends_no_strict_job(make_job):
     job.until("step 20", lambda: list(job.folder.rglob("train.py.waiting")), 150, 0.2)
     viewer.terminate()
     assert job.finish() == 105, job.story()
+    return job
+
+
+@pytest.mark.long
+def test_a_forgotten_average_is_lost_only_on_request(make_job):
+    job = preempt_incomplete_edit(make_job, killed_attempt=3)
+    assert job.run() == 100, job.story()
+    assert job.verdict["reason"].startswith("not resumed: a resume from step")
+    assert job.run("--resume") == 100, job.story()
+    assert re.search("SIGKILL.*: not retried: a resume from step 48 would lose ema", job.verdict["reason"])
+    assert job.run("--resume") == 0, job.story()
+
+
+@pytest.mark.long
+def test_an_incomplete_edit_is_reported_and_ends_no_strict_job(make_job):
+    job = preempt_incomplete_edit(make_job, killed_attempt=2)
     (risk,) = job.verdict["resume_risks"]
     assert "add ema=ema" in risk["hint"]
     assert job.verdict["resume_point"]["missing"] == ["a module or tensors of the loop"]
 
-    assert job.run() == 0, job.story()
+    assert job.run("--set", "checkpoint.transient=ema") == 0, job.story()
     risks = job.verdict["resume_risks"]
     updates = job.verdict["attempts"][1]["resumed_from"]["step"] // 2
     assert risks[1]["what"] == f"the counter global_step was {updates} at the save, and is 0 after the resume"

@@ -108,7 +108,7 @@ def launch_commands(job: Job, request: dict[str, Any], *, changed: bool, just_fi
     relaunched = options.pop("relaunched", False)
     fenced_by = options.pop("fenced", None)
     if relaunched:
-        yield Command("relaunched", who="launch")
+        yield Command("relaunched", who="launch", options={"unasked": True} if options.get("unasked") else {})
     if fenced_by:
         yield Command("fenced", who=fenced_by)
 

@@ -100,6 +100,8 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """An attempt and a step. If the script has saved its weights there, this attempt must not start over."""
     restart_requested: bool = False
     """The job asks for restarts after the fault that has led to this attempt."""
+    is_launch_unasked: bool = False
+    """A requeue or a repeated command has led to this attempt, and the user has not asked for a resume."""
 
     @property
     def has_uneven_nodes(self) -> bool:

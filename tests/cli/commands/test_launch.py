@@ -352,7 +352,11 @@ def test_a_changed_job_is_sent_to_the_coordinator_of_any_resumed_run(
     asked.unlink()
     folder.verdict_file.write_text('{"state": "RUNNING"}')
     assert main(["launch", str(job_file), "--", "--more"]) == 0
-    assert lookup.read_json(asked) == stamp({"relaunched": True}), "nothing changed, and the run was not over"
+    expected = {"relaunched": True, "unasked": True}
+    assert lookup.read_json(asked) == stamp(expected), "nothing changed, and the run was not over"
+    asked.unlink()
+    assert main(["launch", str(job_file), "--resume", "--", "--more"]) == 0
+    assert lookup.read_json(asked) == stamp({"relaunched": True})
 
 
 def test_a_remote_coordinator_receives_the_allowed_changes(

@@ -1,9 +1,10 @@
 """What a job says and does before and after its ranks end a restart that would spoil the training."""
 
 import pytest
-from tests.decisions.playbook import After, fails, heard, killed, running
+from tests.decisions.playbook import After, asks, fails, heard, killed, running
 
 from zrun.cli.output.resume_notice import _kind_of
+from zrun.coordinator.embedded import launch_commands
 from zrun.core.diagnosis.risks import SPOILING_RESTART
 from zrun.decisions.events import ProtectionReported, RiskReported
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
@@ -47,3 +48,17 @@ def test_the_notice_about_resuming_announces_the_stop():
     )
     assert _kind_of(before) != _kind_of(after), "the console would not print it"
     assert notice("") == before
+
+
+@pytest.mark.parametrize("request_", [{}, {"unasked": True}])
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_the_ranks_learn_whether_the_user_has_asked_for_a_resume(request_, is_interrupted):
+    play = running().given(asks("preempt", 60.0))
+    if not is_interrupted:
+        play.given(heard("a", "idle", 1), After(5.0))
+    for command in launch_commands(
+        play.job, request_ | {"relaunched": is_interrupted}, changed=False, just_finished=False
+    ):
+        play.given(command)
+    plan = play.given(heard("a", "idle", 1), After(5.0)).job.nodes["a"].order.run
+    assert (plan.attempt, plan.is_launch_unasked) == (2, bool(request_))

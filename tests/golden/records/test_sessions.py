@@ -10,6 +10,7 @@ from tests.support.golden.releases import version_of
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify.step_recorder import StepRecorder
+from zrun.state.audit import lost_state
 from zrun.state.audit.session_steps import BACKWARD_LOSSES, SessionSteps
 from zrun.state.audit.variables.audit import VariableAudit
 from zrun.state.audit.variables.scopes import MODULE, LoopScope, Scopes
@@ -97,3 +98,16 @@ def test_a_loss_that_was_not_reported_is_compared(run, context, factor, risks):
     repeated = StepRecord(7, {Part.LOSSES: {BACKWARD_LOSSES[0]: factor * loss}})
     results = SessionSteps(context, 6, records, None, on_device=False).compare_values(repeated)
     assert [result.risk for result in results] == risks
+
+
+@each_record
+def test_only_a_save_that_lists_lost_objects_stops_a_restart(progress, monkeypatch):
+    context = MagicMock(is_automatic_restart=True, settings=RankSettings(), drill_tracer=None)
+    monkeypatch.setattr(lost_state, "end_job", end_job := MagicMock())
+    saved = progress.session["variables"]
+    assert saved["unsaved"]
+    lost_state.end_if_lost(context, saved, 6)
+    end_job.assert_not_called()
+
+    lost_state.end_if_lost(context, saved | {"lost": ["average", "StepLR"]}, 6)
+    assert "would lose average" in end_job.call_args.args[2]

@@ -11,7 +11,7 @@ from tests.support.state import sleeping_engine
 from tests.support.state.scripts import Run, loop
 
 from zrun.state.audit import scan
-from zrun.state.audit.variables import tensors
+from zrun.state.audit.variables import copies, tensors
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -30,15 +30,16 @@ def run(tmp_path, monkeypatch):
     run = Run(tmp_path / "run")
 
     def guarded(read):
-        def read_if_awake(tensor):
+        def read_if_awake(tensor, *arguments):
             if is_asleep(tensor):
                 run.seen.append("read")
-                tensor = tensor.new_zeros(1)
-            return read(tensor)
+                tensor = tensor.new_zeros(tensor.shape)
+            return read(tensor, *arguments)
 
         return read_if_awake
 
     monkeypatch.setattr(tensors, "sample_of", guarded(tensors.sample_of))
+    monkeypatch.setattr(copies, "read_values", guarded(copies.read_values))
     monkeypatch.setattr(scan, "sampled_digest", guarded(scan.sampled_digest))
     yield run
     sys.modules.pop("serving", None)
@@ -76,6 +77,21 @@ HOLDERS = {
 def test_a_sleeping_engine_is_not_read(run, kind, holder):
     setup = f"import serving\nengine = serving.Engine(serving.{kind}(model))\n" + dedent(HOLDERS[holder])
     assert run.attempt(loop(setup, "engine.update()"), save=14) == []
+    assert run.seen == []
+
+
+def test_an_engine_in_a_saved_object_is_not_read_beside_a_copy_of_the_model(run):
+    setup = """
+        import serving
+        class Holder:
+            def state_dict(self): return {}
+            def load_state_dict(self, state): pass
+        holder = Holder()
+        engine = serving.Engine(serving.SameNames(model))
+        holder.served = engine.model
+        other = copy.deepcopy(model)
+    """
+    run.attempt(loop(setup, extras="holder=holder"), save=4)
     assert run.seen == []
 
 

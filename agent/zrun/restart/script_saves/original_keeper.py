@@ -77,6 +77,7 @@ class OriginalKeeper:
         entries = [entry for entry in tracker.entries if entry["attempt"] > requested_attempt]
         first_attempt = originals.find_open_restart(entries)
         may_spoil_training = bool(tracker.earlier_files) and is_reset_fatal(self._rank)
+        may_spoil_training |= any(entry["event"] == "session" for entry in tracker.entries)  # see audit/lost_state.py
         if first_attempt is not None or self._rank.settings.late_error or may_spoil_training:
             with self._guard:
                 self._begin(first_attempt or self._rank.attempt)

@@ -21,6 +21,7 @@ from zrun.restart.models.byte_view import dense, dtype_name
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.changes import Changes
+from zrun.state.audit.lost_state import record_lost
 from zrun.state.audit.measurements import StepMeasurements
 from zrun.state.audit.unregistered import Unregistered
 from zrun.state.audit.variables.audit import VariableAudit
@@ -119,8 +120,7 @@ class Audit:
         """Run the checks that are due. Call it before the step is saved."""
         steps_done = step - self._resumed_step
         self._repeat_guard.call(self._measurements.step_done, step)
-        if self._optimizer_check is not None:
-            self._risks += self._optimizer_guard.call(self._optimizer_check.check) or []
+        self._check_optimizers()
 
         self._steps_since_scan += 1
         if steps_done in _TRIAL_CAPTURES:
@@ -157,6 +157,20 @@ class Audit:
         self._state_guard.call(self._scan, values, omitted)
         if self._variables is not None:
             self._variable_guard.call(self._variables.scan)
+            self._check_optimizers()  # a snapshot precedes `step_done`
+            self._variable_guard.call(self._record_lost, self._variables)
+
+    def _check_optimizers(self) -> None:
+        if self._optimizer_check is not None:
+            names = {} if self._variables is None else self._variables.stepping_names
+            self._risks += self._optimizer_guard.call(self._optimizer_check.check, names) or []
+
+    def _record_lost(self, variables: VariableAudit) -> None:
+        if (lost := variables.lost) is None:
+            return
+        if self._optimizer_check is not None:
+            lost += self._optimizer_guard.call(self._optimizer_check.find_lost, variables.stepping_names) or []
+        record_lost(self._context, variables.record, list(dict.fromkeys(lost)))
 
     def _scan(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:
         """Scan for unsaved changes.

@@ -2,7 +2,7 @@
 
 import functools
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from torch.optim import Optimizer
@@ -12,7 +12,9 @@ from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
 from zrun.core.hooks.table import AFTER_STEP
 from zrun.restart.models.nested_optimizers import with_nested
-from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.restart.verify.learning_rates import read_rates
+from zrun.restart.verify.results import FoundRisk, Risk, hint_for
+from zrun.state.audit.exemptions import Exemptions
 from zrun.state.audit.usage import usage_of
 from zrun.state.components.optimizer import get_groups
 from zrun.state.components.train_state import TrainState
@@ -33,6 +35,10 @@ class Unregistered:
         """The objects that are known to be saved, or have been reported."""
         self._seen_once: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The unsaved objects that have run in one step only. A second step gets them reported."""
+        self._unsaved: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """The objects that have been reported."""
+        self._exemptions = Exemptions()
+        self._scheduler_steps = _SchedulerSteps(guard)
         observe = guard.wrap(self._observe)
         # `acquire` returns None if the hook is not available.
         optimizer_patches = acquire("optimizer-audit")
@@ -42,7 +48,7 @@ class Unregistered:
         if optimizer_patches is not None:
             optimizer_patches.on_step(AFTER_STEP, observe)
         if scheduler_patches is not None:
-            around = functools.partial(_scheduler_step, observe)
+            around = functools.partial(self._scheduler_steps.around, observe)
             for kind in _subclasses(LRScheduler):
                 if "step" in vars(kind):  # an override may never call the step() of its base class
                     scheduler_patches.around("LRScheduler.step", around, on=kind)
@@ -55,10 +61,11 @@ class Unregistered:
         if id(stepped) not in self._judged:
             self._stepped[id(stepped)] = weakref.ref(stepped)
 
-    def check(self) -> list[FoundRisk]:
+    def check(self, names: Mapping[int, str]) -> list[FoundRisk]:
         """Return a risk for each unsaved optimizer or scheduler that has stepped. Call it at the end of a step.
 
         An optimizer that runs in only one step, on parameters outside the models, is harmless. A linear probe is one.
+        `names` has, by id, the script's variables that hold such objects.
         """
         stepped = self._stepped
         self._stepped = {}
@@ -70,13 +77,40 @@ class Unregistered:
                 self._judged[key] = candidate
             elif key in self._seen_once or self._trains_a_model(candidate):
                 self._judged[key] = candidate
+                if self._is_exempt(candidate, names):
+                    continue
+                self._unsaved[key] = candidate
                 is_optimizer = isinstance(candidate, Optimizer)
                 label = f"{'optimizer' if is_optimizer else 'scheduler'} {type(candidate).__name__}"
                 risk = Risk.OPTIMIZER_NOT_SAVED if is_optimizer else Risk.SCHEDULER_NOT_SAVED
-                risks.append(FoundRisk(risk, f"{label} steps but was not passed to Session, so its state is not saved"))
+                what = f"{label} steps but was not passed to Session, so its state is not saved"
+                exemption = f"--set checkpoint.transient={_name_of(candidate, names)}"
+                hint = f"{hint_for(risk)}. If a resume does not need it, exempt it with {exemption}"
+                risks.append(FoundRisk(risk, what, hint))
             else:
                 self._seen_once[key] = candidate
         return risks
+
+    def find_lost(self, names: Mapping[int, str]) -> list[str]:
+        """Return the names of the reported objects that still exist, and whose loss would change the training."""
+        return [
+            _name_of(unsaved, names)
+            for unsaved in self._unsaved.values()
+            if not self._is_exempt(unsaved, names) and self._is_needed(unsaved)
+        ]
+
+    def _is_exempt(self, stepped: Any, names: Mapping[int, str]) -> bool:
+        return self._exemptions.covers(type(stepped).__name__) or self._exemptions.covers(_name_of(stepped, names))
+
+    def _is_needed(self, stepped: Any) -> bool:
+        if not isinstance(stepped, Optimizer):
+            return self._scheduler_steps.is_needed(stepped)
+        # Plain SGD has nothing to lose, unless a scheduler keeps its rate there, or nothing else saves its parameters.
+        has_state = any(value is not None for state in stepped.state.values() for value in _members(state))
+        is_scheduled = any("initial_lr" in group for group in stepped.param_groups)
+        saved = set(map(id, self._train_state.parameters().values()))
+        parameters = (parameter for group in get_groups(stepped) for parameter in group)
+        return has_state or is_scheduled or not saved.issuperset(map(id, parameters))
 
     def _saved_ids(self) -> set[int]:
         """Return the ids of the objects passed to Session, and of the members that their load methods restore."""
@@ -103,6 +137,10 @@ class Unregistered:
         )
 
 
+def _name_of(stepped: Any, names: Mapping[int, str]) -> str:
+    return names.get(id(stepped), type(stepped).__name__)
+
+
 def _members(value: Any) -> Iterable[Any]:
     if isinstance(value, dict):
         return value.values()
@@ -115,12 +153,54 @@ def _subclasses(kind: type[object]) -> Iterator[Any]:
         yield from _subclasses(subclass)
 
 
-def _scheduler_step(
-    observe: Callable[[Any], None], original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any
-) -> Any:
-    # A plain step() advances the scheduler's state. step(epoch) computes the rate from its argument, and needs no saved
-    # state. ReduceLROnPlateau is the exception: its argument is a metric, whose best value it remembers.
-    has_argument = any(value is not None for value in (*args, *kwargs.values()))
-    if not has_argument or isinstance(scheduler, ReduceLROnPlateau):
+class _SchedulerSteps:
+    """Follows what each scheduler does to its rates, which tells a mere warm-up from a schedule."""
+
+    def __init__(self, guard: Guard) -> None:
+        self._read_rates = guard.wrap(lambda scheduler: read_rates(getattr(scheduler, "optimizer", None)))
+        self._compare = guard.wrap(self._compare_rates)
+        self._is_in_step = False
+        # By id. A scheduler that steps only inside another, such as SequentialLR, is in neither.
+        self._warming: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """The schedulers that have raised a rate or held it below its initial value, and have lowered none."""
+        self._needed: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+    def is_needed(self, scheduler: Any) -> bool:
+        return id(scheduler) in self._needed
+
+    def around(
+        self, observe: Callable[[Any], None], original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        # A plain step() advances the scheduler's state. step(epoch) computes the rate from its argument, and needs no
+        # saved state. ReduceLROnPlateau is the exception: its argument is a metric, whose best value it remembers.
+        has_argument = any(value is not None for value in (*args, *kwargs.values()))
+        if has_argument and not isinstance(scheduler, ReduceLROnPlateau):
+            return original(scheduler, *args, **kwargs)
         observe(scheduler)
-    return original(scheduler, *args, **kwargs)
+        if self._is_in_step:
+            return original(scheduler, *args, **kwargs)
+
+        rates_before = self._read_rates(scheduler)
+        self._is_in_step = True
+        try:
+            result = original(scheduler, *args, **kwargs)
+        finally:
+            self._is_in_step = False
+        if rates_before:
+            self._compare(scheduler, rates_before)
+        return result
+
+    def _compare_rates(self, scheduler: Any, rates_before: list[float]) -> None:
+        if getattr(scheduler, "last_epoch", None) == 0:  # the step of its constructor
+            return
+        key = id(scheduler)
+        before = max(rates_before)
+        after = max(read_rates(scheduler.optimizer), default=before)
+        initial = max(getattr(scheduler, "base_lrs", None) or [0.0])
+        if after < before:
+            self._warming.pop(key, None)
+            self._needed[key] = scheduler
+        elif key not in self._needed and (after > before or (isinstance(initial, float) and after < initial)):
+            self._warming[key] = scheduler
+        elif key not in self._warming:  # it has yet to change the rate, like StepLR before its first decay
+            self._needed[key] = scheduler

@@ -32,6 +32,7 @@ from zrun.restart.resume.optimizer_settings import Built, OptimizerSettings
 from zrun.restart.resume.settings import of_groups
 from zrun.restart.script_saves.hooks import session_begins
 from zrun.restart.verify.verification import verifier_of
+from zrun.state.audit.lost_state import end_if_lost
 from zrun.state.audit.session import Audit, NoAudit
 from zrun.state.audit.variables.audit import VariableAudit
 from zrun.state.components import rng
@@ -234,6 +235,7 @@ class Loop:
                 optimizer_settings.check(context, built_settings, restored_settings)
 
         if restored is not None:
+            end_if_lost(context, restored.session.get("variables", {}), restored.step)
             self.step = restored.step
             # A script that gives the Session no data reads it by itself, so zrun cannot tell where it continues.
             context.data_position_unknown = self.feeder.source is None and restored.step > 0

@@ -246,7 +246,8 @@ class Submitter:
         stored_spec = read_stored_spec(run)
         resumed = keep_data_limit(keep_milestones(self.spec, stored_spec), stored_spec)
         spec = spec_to_dict(resumed)
-        self.client.send_command(run.job, "resume", {"options": {"spec": spec}, "secrets": self._secrets()})
+        options = {"spec": spec, "unasked": True}
+        self.client.send_command(run.job, "resume", {"options": options, "secrets": self._secrets()})
         runs.write_job(run, spec, to_yaml(resumed))
         self.additions.write(run)
         console.say(f"zrun: {run.job}: resuming in {run.root}")

@@ -169,6 +169,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         saves_before=job.save,
         warm=_use_standbys(context, len(nodes)),
         requested_attempt=requested_attempt,
+        is_launch_unasked=job.is_launch_unasked and requested_attempt == number,
         late_error=None if requested_attempt == number else find_late_error(job),
     )
 

@@ -263,6 +263,8 @@ class AttemptRecord(_AssignmentCache):
     """The nodes start their ranks from standbys. Set only for multi-node attempts."""
     requested_attempt: int = 0
     """The latest attempt up to this one that was no automatic restart; see recovery/requests.py."""
+    is_launch_unasked: bool = False
+    """A requeue or a repeated command has requested this attempt, and not the user."""
     late_error: LateError | None = None
     """The error after which this attempt must not train from the beginning again."""
     changed_files: tuple[ResumeRisk, ...] = ()
@@ -639,6 +641,8 @@ class Job:
     """Where the next attempt resumes from. Reset to `auto` once this launch commits a checkpoint."""
     launched_after: int = 0
     """The number of attempts before the latest launch or resume."""
+    is_launch_unasked: bool = False
+    """The latest request for an attempt came from a requeue or a repeated command."""
     attempt_after_fix: int = 0
     """The first attempt after the latest resume of a failed job."""
 

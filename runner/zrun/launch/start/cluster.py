@@ -104,7 +104,8 @@ def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) ->
     spec = keep_data_limit(spec, stored_spec)
     check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)
-    client.send_command(job, "resume", {"options": {"spec": spec_to_dict(spec)}, "secrets": secrets})
+    options = {"spec": spec_to_dict(spec), "unasked": job_file.resume is None}
+    client.send_command(job, "resume", {"options": options, "secrets": secrets})
 
     if folder.root.is_dir():  # otherwise this machine does not share the run directory
         with suppress(ZrunError):  # the job is already running, so follow it anyway

@@ -37,9 +37,10 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     spec = keep_data_limit(spec, stored_spec)
     spec = same_command.continue_attempts(spec, folder, choice)
     # After a requeue, Slurm has killed all of the job's earlier processes, which `fenced` tells the coordinator.
-    prepare_resume(
-        folder, spec_to_dict(spec), rollback, fenced="Slurm" if choice.was_killed_by_slurm else "", token=token
-    )
+    fenced = "Slurm" if choice.was_killed_by_slurm else ""
+    is_asked = origin.resume is not None or choice.is_submitted or bool(rollback)
+    options = rollback if is_asked and not choice.is_requeue else rollback | {"unasked": True}
+    prepare_resume(folder, spec_to_dict(spec), options, fenced=fenced, token=token)
     if choice.is_requeue:
         write_text(folder.requeue_marker, "")
     return spec
@@ -60,10 +61,11 @@ def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
 
 
 def prepare_resume(
-    folder: RunFolder, spec: dict[str, Any], rollback: dict[str, Any], *, fenced: str = "", token: str = ""
+    folder: RunFolder, spec: dict[str, Any], request: dict[str, Any], *, fenced: str = "", token: str = ""
 ) -> None:
     """Prepare to resume a run that the caller has taken (holders.py). Raises UsageError.
 
+    `request` has the options of a rollback, and `unasked` if the launch continues the run by itself.
     `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
     again. `token` is an access token that other nodes already have.
     """
@@ -86,4 +88,4 @@ def prepare_resume(
         options["fenced"] = fenced
     if read_state(folder) not in FINAL:  # it was interrupted
         options["relaunched"] = True
-    request_resume(folder, options | rollback)
+    request_resume(folder, options | request)

@@ -8,6 +8,7 @@ from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.errors import message_of
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.state.audit.exemptions import Exemptions
+from zrun.state.audit.variables.copies import MAX_SCAN_INTERVAL
 from zrun.state.audit.variables.counters import Counters
 from zrun.state.audit.variables.numbers import Numbers
 from zrun.state.audit.variables.scopes import Scopes
@@ -17,8 +18,6 @@ from zrun.state.components.train_state import TrainState
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import is_capturing
 
-_MAX_INTERVAL: Final = 256
-"""The most steps between two scans. Each save has a scan too."""
 _SCANS_PER_AGE: Final = 4
 """The interval between scans grows with the attempt: after 100 steps, it is 25. All ranks pause in the same step."""
 
@@ -41,6 +40,8 @@ class VariableAudit:
     ) -> None:
         self.record: dict[str, Any] = {"counters": {}, "unsaved": {}, **saved}
         """For each save: the counters and other numbers, and the hint for each variable that the save lacks."""
+        self.stepping_names: dict[int, str] = {}
+        """By id, the variables that held an optimizer or a scheduler in the latest scan."""
         self._context = context
         self._train_state = train_state
         self._run_state = run_state
@@ -60,6 +61,11 @@ class VariableAudit:
             if not Exemptions().covers(path):
                 self._report_unsaved(path, hint)
 
+    @property
+    def lost(self) -> list[str] | None:
+        """The modules and averages that a resume would lose. None before the first step."""
+        return self._tensors.lost if self._has_begun else None
+
     def begin(self) -> None:
         """Call it when the first step begins. Until then, a save is of the restored state, and keeps its record."""
         self._has_begun = True
@@ -72,9 +78,13 @@ class VariableAudit:
         is_first_update = has_updated and not self._has_updated
         self._has_updated = has_updated
         if is_first_update or self._steps_done >= self._next_scan:
-            self._next_scan = self._steps_done + min(self._steps_done // _SCANS_PER_AGE + 1, _MAX_INTERVAL)
+            self._next_scan = self._steps_done + min(self._steps_done // _SCANS_PER_AGE + 1, MAX_SCAN_INTERVAL)
             self.scan()
-        elif self._tensors.reports.is_pending:
+            return
+        if not is_capturing():
+            with suppress(RuntimeError):  # a sticky device error
+                self._tensors.recent_weights.sample()
+        if self._tensors.reports.is_pending:
             self.flush()
 
     def scan(self) -> None:
@@ -83,6 +93,7 @@ class VariableAudit:
             return
         self.record.pop("numbers", None)
         walk = VariableWalk(self._scopes.read(), self._scopes.is_own, self._train_state, self._run_state())
+        self.stepping_names = walk.stepping_names
         lost = self._counters.compare(walk, has_updated=self._has_updated, continues_epoch=self._continues_epoch)
         for risk in lost + self._numbers.compare(walk):
             risk.report(self._context)

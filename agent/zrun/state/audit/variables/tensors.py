@@ -17,17 +17,17 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from zrun.restart.verify.live_objects import has_storage, local_part
+from zrun.restart.verify.live_objects import local_part
 from zrun.state.audit.variables.assignments import FROM_OLD_VALUE
 from zrun.state.audit.variables.carried import is_carried_state
+from zrun.state.audit.variables.copies import INTEGERS_BY_SIZE, RecentWeights, can_sample
 from zrun.state.audit.variables.walk import VariableWalk, key_of, tensors_in
 from zrun.state.data.walker import FUNCTIONS, Found
-from zrun.watch.objects.digests import is_dense, sample_of, version_of
+from zrun.watch.objects.digests import sample_of, version_of
 from zrun.watch.objects.shards import address
 from zrun.watch.rank.reports import Reports, is_readable
 
 _SAMPLED_TENSORS: Final = 8
-_INTEGERS_BY_SIZE: Final = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class _Watched(NamedTuple):
@@ -47,7 +47,15 @@ class UnsavedTensors:
         self._watched: dict[str, _Watched] = {}
         self._checksums: dict[str, int] = {}
         self._changed: set[str] = set()
+        self._needed: dict[str, str] = {}
+        """By key, the paths of the modules and averages whose latest change has made them no plain copy."""
+        self.recent_weights = RecentWeights()
         self.reports = Reports(self._compare)
+
+    @property
+    def lost(self) -> list[str]:
+        """The paths of the modules and averages that a resume from the latest scan would lose."""
+        return [path for key, path in self._needed.items() if key in self._watched]
 
     def observe(self, walk: VariableWalk) -> None:
         previous = self._watched
@@ -55,13 +63,22 @@ class UnsavedTensors:
         weights = _Weights(walk)
         # Modules come first and single tensors last, so that a tensor is named after the most that holds it.
         holders = sorted(walk.holders, key=lambda entry: (torch.is_tensor(entry.value), not _is_module(entry)))
+        has_counterpart = False
         for entry in holders:
             key = key_of(entry)
             # A variable may hold a batch of a tensor subclass, whose code would run even for its shape.
             with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
                 tensors = weights.take_unsaved(entry)
-                if key in self._changed or not (parts := weights.choose_parts(tensors)):
+                if not (parts := weights.choose_parts(tensors)):
                     continue
+                is_model = weights.is_model(entry, tensors)
+                if key in self._changed and not is_model:
+                    continue
+                counterparts = weights.find_counterparts(tensors) if is_model else []
+
+            if counterparts and not has_counterpart:
+                has_counterpart = True
+                self.recent_weights.follow(weights.sources)
 
             owner = _owner_of(entry)
             layout: list[object] = [(part.shape, part.dtype, part.device) for part in parts]
@@ -70,16 +87,23 @@ class UnsavedTensors:
             if is_readable(checksum := weights.checksum(parts)):
                 is_same = key in previous and _is_same_state(walk, entry, previous[key], watched)
                 path, hint = _describe(entry)
-                self.reports.submit(
-                    0, {"key": key, "checksum": checksum, "is_same": is_same, "path": path, "hint": hint}
-                )
+                values = {"key": key, "checksum": checksum, "is_same": is_same, "path": path, "hint": hint}
+                is_spare = self.recent_weights.is_copy(counterparts) if counterparts and is_same else not is_model
+                self.reports.submit(0, values | {"is_spare": is_spare})
+        if not has_counterpart:
+            self.recent_weights.follow([])
 
     def _compare(self, _step: int, values: dict[str, Any]) -> None:
         key = values["key"]
-        if values["is_same"] and self._checksums.get(key, values["checksum"]) != values["checksum"]:
+        has_changed = values["is_same"] and self._checksums.get(key, values["checksum"]) != values["checksum"]
+        self._checksums[key] = values["checksum"]
+        if has_changed and not values["is_spare"]:
+            self._needed[key] = values["path"]
+        elif has_changed or not values["is_same"]:
+            self._needed.pop(key, None)
+        if has_changed and key not in self._changed:
             self._changed.add(key)
             self._on_change(values["path"], values["hint"])
-        self._checksums[key] = values["checksum"]
 
 
 class _Weights:
@@ -131,6 +155,37 @@ class _Weights:
             self._accounted_for.update(map(_memory_of, unsaved))
         return unsaved
 
+    def is_model(self, entry: Found, tensors: list[torch.Tensor]) -> bool:
+        """Whether the holder has parameters or mirrors the weights, unlike a metric object or a running loss."""
+        return (_is_module(entry) and isinstance(tensors[0], nn.Parameter)) or self._mirrors_weights(tensors)
+
+    @cached_property
+    def _probe(self) -> torch.Tensor | None:
+        """The trained weight by which a copy is recognized: the last matrix, or else the last of any shape."""
+        trained = [weight for weight in self._parameters if weight.requires_grad and can_sample(local_part(weight))]
+        return max(reversed(trained), key=lambda weight: weight.dim() > 1, default=None)
+
+    @cached_property
+    def sources(self) -> list[torch.Tensor]:
+        """That weight, and the last tensor of its shape in each saved object, such as an average."""
+        if self._probe is None:
+            return []
+        sources = {id(self._probe): self._probe}
+        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+            for tensors in self._walk.list_saved_weights():
+                alike = [tensor for tensor in tensors if not is_lazy(tensor) and tensor.shape == self._probe.shape]
+                if alike and _memory_of(alike[-1]) not in {_memory_of(self._probe), *self._unreadable}:
+                    sources[id(alike[-1])] = alike[-1]
+        return [*sources.values()]
+
+    def find_counterparts(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Return this rank's parts of the tensors that may be copies of the `sources`."""
+        if self._probe is None:
+            return []
+        shapes = {self._probe.shape, getattr(self._probe, "ds_shape", None), local_part(self._probe).shape}
+        alike = [tensor for tensor in tensors if tensor.shape in shapes or local_part(tensor).shape in shapes]
+        return [local_part(tensor) for tensor in alike if _memory_of(tensor) not in self._unreadable]
+
     def _mirrors_weights(self, tensors: list[torch.Tensor]) -> bool:
         if len(tensors) == 1:  # it must have all the weights
             shape = tuple(tensors[0].shape)
@@ -147,7 +202,7 @@ class _Weights:
         # In a copy of a mostly frozen model, only tensors with the shapes of the trained ones change.
         by_shape = {tensor.shape: tensor for tensor in tensors if tuple(tensor.shape) in self._trained_shapes}
         chosen = {id(tensor): tensor for tensor in [*by_shape.values()][-_SAMPLED_TENSORS:] + spread}
-        parts = list(filter(_can_sample, map(local_part, chosen.values())))
+        parts = list(filter(can_sample, map(local_part, chosen.values())))
         return [part for part in parts if part.device == parts[0].device]
 
     def checksum(self, parts: list[torch.Tensor]) -> torch.Tensor:
@@ -157,7 +212,7 @@ class _Weights:
         if not readable:
             return torch.tensor(versions, device="cpu")
         # The sum of the bits notices the smallest change, and is equal to itself for a NaN.
-        samples = [sample_of(part).view(_INTEGERS_BY_SIZE[part.element_size()]).sum() for part in readable]
+        samples = [sample_of(part).view(INTEGERS_BY_SIZE[part.element_size()]).sum() for part in readable]
         return torch.stack(samples).sum() + versions
 
 
@@ -171,14 +226,6 @@ def _is_carried_tensor(walk: VariableWalk, entry: Found) -> bool:
 
 def _may_be_copy(tensor: torch.Tensor) -> bool:
     return not is_lazy(tensor) and not tensor.is_nested and tensor.is_floating_point()
-
-
-def _can_sample(part: torch.Tensor) -> bool:
-    """False for a quantized or freed tensor, and for a subclass, whose operations could run the script's code."""
-    if type(part) not in (torch.Tensor, nn.Parameter) or not is_dense(part):
-        return False
-    is_float = part.is_floating_point() and part.element_size() in _INTEGERS_BY_SIZE
-    return is_float and part.numel() > 0 and has_storage(part)
 
 
 def _memory_of(tensor: torch.Tensor) -> int:

@@ -10,6 +10,7 @@ from typing import Any, Final
 import torch
 from torch import nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from zrun.restart.models.nested_optimizers import with_nested
@@ -130,6 +131,8 @@ class VariableWalk(_ScriptWalker):
         self.foreign_modules = ForeignModules(train_state.models.values(), is_own)
         self.holders: list[Found] = []
         """Modules, tensors, and containers of tensors."""
+        self.stepping_names: dict[int, str] = {}
+        """By id, the paths of the optimizers and schedulers, also of the exempt ones."""
         self.numbers: list[Found] = []
         """They include None, with which a best score may begin."""
 
@@ -147,6 +150,8 @@ class VariableWalk(_ScriptWalker):
         self._other_optimizers: dict[str, Optimizer] = {}
         exemptions = Exemptions()
         for entry in self.walk_scopes(scopes, without=loaded_names):
+            if isinstance(entry.value, (Optimizer, LRScheduler)):
+                self.stepping_names.setdefault(id(entry.value), entry.path)
             if _is_exempt(entry, exemptions):
                 self.pass_over(entry.value)
             elif _is_number(entry.value):
@@ -196,6 +201,14 @@ class VariableWalk(_ScriptWalker):
             tensors += (parameter for group in optimizer.param_groups for parameter in group["params"])
             tensors += (tensor for state in optimizer.state.values() for tensor in tensors_in(state))
         return tensors
+
+    def list_saved_weights(self) -> Iterator[list[torch.Tensor]]:
+        """Yield the parameters of each saved module, and the tensors of each saved container, if they may be read."""
+        modules = [value for value in self._saved if isinstance(value, nn.Module)]
+        unreadable = {id(tensor) for module in modules for tensor in self.foreign_modules.unreadable_tensors(module)}
+        for value in self._saved:
+            tensors = value.parameters() if isinstance(value, nn.Module) else tensors_in(value)
+            yield [tensor for tensor in tensors if id(tensor) not in unreadable]
 
     def other_optimizers_state(self) -> list[torch.Tensor]:
         """Return the state of the optimizers that the Session lacks. unregistered.py reports each as a whole."""

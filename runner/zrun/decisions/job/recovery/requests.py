@@ -16,7 +16,9 @@ Cause = Verdict | FaultClass | None
 """What a restart follows: a failure, a class alone, as for a node's notice, or no fault, as when the job grows."""
 
 
-def note_request(job: Job) -> None:
+def note_request(job: Job, *, is_unasked: bool) -> None:
+    """`is_unasked` says that a launch continues the job by itself, without `--resume`."""
+    job.is_launch_unasked = is_unasked
     if job.latest_attempt is not None:
         job.latest_attempt.is_next_requested = True
 

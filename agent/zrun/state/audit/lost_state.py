@@ -1,0 +1,44 @@
+"""Refuses a resume that the user has not asked for, if its save lacks an object that the training depends on.
+
+Each save of a Session lists those objects under LOST, among the audit's record of the variables: modules and averages
+(variables/tensors.py), and optimizers and schedulers (unregistered.py). A save of 0.10.0 has no such list.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from zrun.core.diagnosis.risks import STATE_LOST
+from zrun.core.strings.formatting import format_list
+from zrun.restart.verify.results import describe_resume_command, end_job
+from zrun.state.audit.exemptions import Exemptions
+from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
+
+LOST: Final = "lost"
+_MAX_NAMED: Final = 4
+
+
+def record_lost(context: RankContext, variables: dict[str, Any], names: list[str]) -> None:
+    """Put the objects' names into the record for a save, and have the notice about resuming announce the stop."""
+    variables.pop(LOST, None)
+    if names:
+        variables[LOST] = names
+    is_fatal = bool(names) and context.drill_tracer is None
+    reason = f"a restart would lose {format_list(names, _MAX_NAMED)}" if is_fatal else ""
+    training_of(context).protection_reporter.note_stop(reason)
+
+
+def end_if_lost(context: RankContext, variables: Mapping[str, Any], step: int) -> None:
+    """Call with the record of the save that has just been restored. A drill goes on, to show the difference."""
+    is_unasked = context.settings.is_launch_unasked or context.is_automatic_restart
+    if not is_unasked or context.drill_tracer is not None:
+        return
+    exemptions = Exemptions()
+    if names := [name for name in variables.get(LOST, ()) if not exemptions.covers(name)]:
+        listed = format_list(names, _MAX_NAMED)
+        what = f"a resume from step {step} would lose {listed}, which the script has not passed to Session"
+        hint = (
+            f"to go on without that state, run {describe_resume_command()}. For later faults, pass {listed} to "
+            f"Session, or exempt what a resume does not need with --set checkpoint.transient={','.join(names)}"
+        )
+        end_job(context, STATE_LOST, what, hint)

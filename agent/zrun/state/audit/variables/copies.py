@@ -1,0 +1,81 @@
+"""Tells a plain copy of the saved weights, such as one for an evaluation, from an average or another model.
+
+The script makes such a copy again before it needs it, so a resume loses nothing. It may be some steps old when a scan
+finds it. So each step samples one weight, for as long as the loop has an unsaved tensor of that shape.
+"""
+
+import weakref
+from collections import deque
+from typing import Final
+
+import torch
+
+from zrun.restart.verify.live_objects import has_storage, local_part
+from zrun.watch.objects.digests import is_dense
+
+MAX_SCAN_INTERVAL: Final = 256
+"""The most steps between two scans. Each save has a scan too."""
+_MAX_SOURCES: Final = 4
+_MAX_CANDIDATES: Final = 8
+_SAMPLES: Final = 32
+_STRIDE: Final = 7919
+"""A prime, so that the samples fall into different rows and columns."""
+INTEGERS_BY_SIZE: Final = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def can_sample(part: torch.Tensor) -> bool:
+    """False for a quantized or freed tensor, and for a subclass, whose operations could run the script's code."""
+    if type(part) not in (torch.Tensor, torch.nn.Parameter) or not is_dense(part):
+        return False
+    is_float = part.is_floating_point() and part.element_size() in INTEGERS_BY_SIZE
+    return is_float and part.numel() > 0 and has_storage(part)
+
+
+def read_values(part: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
+    return part.detach().take(positions.to(part.device)).to(positions.device)
+
+
+class RecentWeights:
+    """The values that one trained weight, and its counterparts in other saved objects, had in the latest steps."""
+
+    def __init__(self) -> None:
+        self._sources: list[weakref.ref[torch.Tensor]] = []
+        self._layout: tuple[torch.Size, torch.device] | None = None
+        self._positions: torch.Tensor | None = None
+        self._samples: deque[torch.Tensor] = deque(maxlen=2 * MAX_SCAN_INTERVAL * _MAX_SOURCES)
+
+    def follow(self, sources: list[torch.Tensor]) -> None:
+        """Sample these tensors, which have one shape, from now on. The first is the trained weight."""
+        self._sources = [weakref.ref(source) for source in sources[:_MAX_SOURCES]]
+        if not sources:
+            return
+        part = local_part(sources[0])
+        if self._layout != (part.shape, part.device):
+            self._layout = (part.shape, part.device)
+            self._positions = torch.arange(_SAMPLES, device=part.device) * _STRIDE % part.numel()
+            self._samples.clear()
+        self.sample()
+
+    def sample(self) -> None:
+        for reference in self._sources:
+            source = reference()
+            if source is not None and (values := self._take(local_part(source))) is not None:
+                self._samples.append(values)
+
+    def _take(self, part: torch.Tensor) -> torch.Tensor | None:
+        if self._layout is None or self._positions is None or not can_sample(part) or part.shape != self._layout[0]:
+            return None
+        return read_values(part, self._positions)
+
+    def is_copy(self, candidates: list[torch.Tensor]) -> torch.Tensor | bool:
+        """Return whether one of these tensors is a copy of a recent sample. The answer may be on a device.
+
+        Zeros count too, which is what a sum of gradients holds between two updates.
+        """
+        taken = [values for part in candidates[-_MAX_CANDIDATES:] if (values := self._take(part)) is not None]
+        if not taken or not self._samples:
+            return True  # nothing shows that they are needed
+        recent = torch.stack([*self._samples])
+        matches = [(recent.to(values.dtype) == values).all(dim=1).any() for values in taken]
+        are_zeros = torch.stack([(values == 0).all() for values in taken]).all()
+        return torch.stack([*matches, are_zeros]).any()
