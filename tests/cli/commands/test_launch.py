@@ -26,7 +26,7 @@ from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.supervisor import start
 from zrun.launch.supervisor.files import hold_lock
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.spec.job import Checkpoint, JobSpec, spec_from_dict, spec_to_dict
+from zrun.spec.job import Checkpoint, Data, JobSpec, spec_from_dict, spec_to_dict
 
 MakeRun = Callable[..., RunFolder]
 Captured = pytest.CaptureFixture[str]
@@ -305,7 +305,8 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
     folder = make_run("gpt2-0000aa", state=state)
     assert main(["resume", "gpt2", "--allow-changed", "lr", "--allow-changed", "data"]) == 0
     spec = lookup.read_json(folder.spec_json)
-    assert spec == spec_to_dict(JobSpec("gpt2", ["train.py"], allow_changed=["lr", "data"]))
+    data = Data(max_quarantined=10)  # the stored spec has no stamp, so it keeps the default of earlier releases
+    assert spec == spec_to_dict(JobSpec("gpt2", ["train.py"], allow_changed=["lr", "data"], data=data))
     request = lookup.read_json(folder.resume_request)
     assert spec_to_dict(spec_from_dict(request.pop("spec"))) == spec
     assert request == stamp({"relaunched": True} if state == "RUNNING" else {})

@@ -5,20 +5,14 @@ from typing import Any
 
 import pytest
 from tests.decisions.playbook import After, Playbook, fails, goes_on, raised, running, spec_of
+from tests.support.decisions.bad_data import SOURCE, entry, unreadable
 
-from zrun.core.batches.bad_samples import BadSample, FailedRead
+from zrun.core.batches.bad_samples import BadSample
 from zrun.core.batches.batch_id import any_batch_at
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.states import FaultClass, JobState
 from zrun.spec.job import Data
-
-SOURCE = "Images/200/shuffled"
-
-
-def unreadable(index: int, rank: int = 1, exception: str = "OSError", **facts: Any) -> Failure:
-    read = FailedRead(source=SOURCE, index=index, spare=12, is_training=True, is_substitute=False) | facts
-    return raised(rank, exception, sample=str(index), failed_read=read)
 
 
 def after(*failures: Failure | list[Failure], **data: Any) -> Playbook:
@@ -31,10 +25,6 @@ def after(*failures: Failure | list[Failure], **data: Any) -> Playbook:
                 play.given(After(play.machine.deadline() - play.now))
             goes_on(play, attempt + 1, 60)
     return play
-
-
-def entry(index: int) -> str:
-    return str(BadSample(SOURCE, index, 12))
 
 
 def test_the_second_attempt_quarantines_with_the_evidence_of_the_first() -> None:

@@ -1,15 +1,11 @@
 """A step of Trainer or Lightning that raises twice is skipped, unless the code is at fault."""
 
 import pytest
-from tests.decisions.playbook import After, fails, goes_on, raised, running, spec_of
+from tests.decisions.playbook import After, fails, goes_on, running, spec_of
+from tests.support.decisions.bad_data import bad
 
 from zrun.decisions.views.status import job_view, verdict_view
 from zrun.spec.job import Data
-
-
-def bad(step, rank=1, exception="IndexError", **facts):
-    facts = {"batch": "b-04d17f3a9c21", "step_data": "samples 4, 5"} | facts
-    return raised(rank, exception, step=step, **facts)
 
 
 def after(*failures, **data):

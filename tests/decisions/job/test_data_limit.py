@@ -2,9 +2,8 @@
 
 import pytest
 from msgspec.structs import replace
-from tests.decisions.job.test_bad_samples import entry, unreadable
-from tests.decisions.job.test_bad_steps import bad
 from tests.decisions.playbook import After, asks, fails, goes_on, raised, running, spec_of
+from tests.support.decisions.bad_data import bad, entry, unreadable
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.resume_advice import spell_out
