@@ -1,8 +1,8 @@
 """A Session's restart ends if it would lose a module, an average, an optimizer or a scheduler, and only then."""
 
 import pytest
-from tests.state.audit.test_variables import AVERAGES, CLONES, COPY, FOLLOW, METER, process_group, run
 from tests.support.state.scripts import loop
+from tests.support.state.variables import AVERAGES, CLONES, COPY, FOLLOW, METER, process_group, run
 
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.restart.verify import results
