@@ -27,7 +27,7 @@ if saved:
         torch.set_rng_state(saved["torch"])
 model = torch.nn.parallel.DistributedDataParallel(model)
 
-for epoch in range(saved["epoch"] if saved else 0, 2):
+for epoch in range(saved["epoch"] if saved else 0, 3):
     for batch in torch.utils.data.DataLoader(torch.arange(40.0), 20, shuffle=True):
         seen["orders"].append(batch.tolist())
         seen["steps"].append(draw())
@@ -66,9 +66,11 @@ def test_each_rank_keeps_its_split_and_gets_new_numbers(make_job, shares_seed):
     for rank in range(2):
         before, after = seen(1, rank), seen(2, rank)
         assert after["split"] == before["split"]
-        assert after["orders"][0] not in before["orders"]
+        # The first shuffle and the first step's numbers are drawn before the update.
+        assert after["orders"][:2] == before["orders"][:2]
+        assert after["orders"][2] not in before["orders"]
         for name in ("torch", "python", "numpy"):
-            assert set(column(after, name)).isdisjoint(column(before, name))
+            assert set(column(after, name)[1:]).isdisjoint(column(before, name))
     assert (column(seen(2, 0), "torch") == column(seen(2, 1), "torch")) == shares_seed
     assert column(seen(2, 0), "python") != column(seen(2, 1), "python")
 
@@ -77,6 +79,38 @@ def test_each_rank_keeps_its_split_and_gets_new_numbers(make_job, shares_seed):
 def test_a_generator_that_the_script_seeds_or_restores_is_left_alone(make_job):
     seen = run(make_job, "own", nproc=1)
     before, after = seen(1), seen(2)
-    assert (after["orders"], column(after, "torch")) == (before["orders"][2:], column(before, "torch")[2:])
-    assert column(after, "python") == column(before, "python")[:2]
-    assert set(column(after, "numpy")).isdisjoint(column(before, "numpy"))
+    assert (after["orders"][:2], column(after, "torch")[:2]) == (before["orders"][2:], column(before, "torch")[2:])
+    assert column(after, "python") == column(before, "python")
+    assert set(column(after, "numpy")[1:]).isdisjoint(column(before, "numpy"))
+
+
+SKIPPING_SCRIPT = """
+import os, signal, torch
+
+model = torch.nn.Embedding(48, 2)
+optimizer = torch.optim.SGD(model.parameters())
+seen = []
+if os.path.exists("last.pt"):
+    saved = torch.load("last.pt")
+    model.load_state_dict(saved["model"])
+    seen = saved["seen"]
+for step, batch in enumerate(torch.utils.data.DataLoader(range(48), 4, shuffle=True), 1):
+    if step * 4 <= len(seen):
+        continue
+    model(batch).sum().backward()
+    optimizer.step()
+    seen += batch.tolist()
+    if step == 6:
+        torch.save({"model": model.state_dict(), "seen": seen}, "last.pt")
+    if step == 8 and os.environ["ZRUN_ATTEMPT"] == "1":
+        os.kill(os.getpid(), signal.SIGKILL)
+print("SEEN", sorted(seen))
+"""
+
+
+@pytest.mark.long
+def test_a_script_that_skips_its_finished_batches_trains_on_each_sample_once(make_job):
+    job = make_job("train.py", nproc=1)
+    (job.folder / "train.py").write_text(SKIPPING_SCRIPT)
+    assert job.run() == 0, job.story()
+    assert f"SEEN {list(range(48))}" in [line["msg"] for line in job.log_lines(2, 0)]

@@ -1,8 +1,8 @@
 """Seeds a script again once it has resumed from its own checkpoint, so that it does not draw its first batches again.
 
 seeds.py gives every attempt the same seed, which the set-up needs for a random split. The set-up may go on after the
-load. So the new seeds come at the first `iter()` of a DataLoader after the load, and at the first update. They come at
-both, because the ranks may learn of another rank's load at different times, but all know of it at the update.
+load, and a script may skip through its first shuffle to the batch at which it had stopped. So the new seeds come at the
+first update, when all ranks also know of each other's loads.
 
 A new seed follows from the old one and the attempt, so generators that were equal on all ranks stay equal. A generator
 is left alone if the script has seeded it or set its state.
@@ -25,6 +25,7 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.watch.steps.training import training_of
+from zrun.worker.startup.read_states import ReadStates
 
 _FEATURES: Final = {"random": "resume-seeds-python", "numpy.random": "resume-seeds-numpy", "torch": "resume-seeds"}
 """For each generator's module, the feature that has its hooks."""
@@ -39,9 +40,8 @@ _ACCESSORS: Final = {
     ],
 }
 """For each module, its generators' names with the functions that get and set their states."""
-_AT_ITER: Final = -1
 _AT_UPDATE: Final = -2
-"""The step numbers from which the new seeds are derived."""
+"""The step number from which the new seeds are derived."""
 
 
 class ResumeSeeds:
@@ -53,10 +53,7 @@ class ResumeSeeds:
         self._set_up = rank.part(SetUpSeeds)
         self._guard = Guard("the seeding of a resume", rank.warn)
         self._patches: dict[str, patches.Patches] = {}
-        self._states_read: dict[int, object] = {}
-        """The states that this process has got from its generators, by id."""
-        self._first_seeds: dict[str, int] = {}
-        self._has_seeded = False
+        self._states_read = ReadStates()
         self._is_over = False
 
     def install(self) -> None:
@@ -75,31 +72,24 @@ class ResumeSeeds:
         for generator, getter, setter in _ACCESSORS[name]:
             hooks.observe(getter, self._note_get, self._guard)
             hooks.observe(setter, partial(self._note_set, generator), self._guard)
-        if name == "torch":
-            hooks.observe("utils.data.DataLoader.__iter__", self._before_iter, self._guard)
 
     def _note_get(self, *_: Any, **__: Any) -> Observation:
         state, _error = yield
         if not (self._is_over or self._rank.is_forked_child):
-            self._states_read[id(state)] = state
+            self._states_read.add(state)
 
     def _note_set(self, generator: str, *arguments: Any, **keywords: Any) -> None:
-        # `fork_rng` and activation checkpointing only put back a state that they have just read.
-        if self._states_read.keys().isdisjoint(map(id, (*arguments, *keywords.values()))):
+        # The state comes first, unless it is passed by keyword. The other argument is a device.
+        states = arguments[:1] or [value for name, value in keywords.items() if name != "device"]
+        if not all(map(self._states_read.put_back, states)):
             self._set_up.restored.add(generator)
-
-    def _before_iter(self, *_: Any, **__: Any) -> None:
-        # Loop capture records the generators around this call, and must find them as the pass does.
-        if self._has_seeded or self._is_over or self._rank.settings.capture_loop:
-            return
-        if (tracker := script_saves.current()) is not None:
-            self._seed_if_resumed(tracker, _AT_ITER)
 
     def _before_update(self, _optimizer: object) -> None:
         may_load_later = False
         with self._guard:
             tracker = script_saves.current()  # None under a Session, which restores the generators itself
-            if tracker is not None and not self._seed_if_resumed(tracker, _AT_UPDATE):
+            # A disabled guard may have missed a restore.
+            if tracker is not None and not self._guard.disabled and not self._seed_if_resumed(tracker):
                 may_load_later = tracker.resumption.may_warm_up or not tracker.resumption.has_taken_step
         if not may_load_later:
             self._remove()
@@ -111,7 +101,7 @@ class ResumeSeeds:
         for hooks in self._patches.values():
             hooks.remove()
 
-    def _seed_if_resumed(self, tracker: Tracker, moment: int) -> bool:
+    def _seed_if_resumed(self, tracker: Tracker) -> bool:
         """Return whether the script has resumed by itself, and if so, seed the generators that have zrun's seed."""
         with tracker.paused():
             if not (tracker.resumption.has_loaded_own() or tracker.resumption.has_resumed_unseen):
@@ -119,18 +109,17 @@ class ResumeSeeds:
             # A node that cannot see the others' loads might keep the seed that they give up.
             may_part_ranks = self._shares_torch_seed() and not tracker.handover.is_shared(self._rank.attempt - 1)
 
-        self._has_seeded = True
         set_up = self._set_up
         watched = self._patches.keys() - set_up.restored
         if "random" in watched and set_up.has_python_seed():
-            random.seed(self._next_seed("random", moment))
+            random.seed(self._next_seed("random"))
         if "numpy.random" in watched and set_up.has_numpy_seed(sys.modules["numpy.random"]):
-            sys.modules["numpy.random"].seed(self._next_seed("numpy.random", moment))
+            sys.modules["numpy.random"].seed(self._next_seed("numpy.random"))
         if "torch" in self._patches and not may_part_ranks:
-            self._seed_torch(sys.modules["torch"], moment)
+            self._seed_torch(sys.modules["torch"])
         return True
 
-    def _seed_torch(self, torch: Any, moment: int) -> None:
+    def _seed_torch(self, torch: Any) -> None:
         generators = {"torch": [torch.default_generator], "cuda": list(torch.cuda.default_generators)}
         unseeded = [
             generator
@@ -139,16 +128,15 @@ class ResumeSeeds:
             if self._set_up.has_torch_seed(generator)
         ]
         if unseeded:
-            seed = self._next_seed("torch", moment)
+            seed = self._next_seed("torch")
             for generator in unseeded:
                 generator.manual_seed(seed)
             if not torch.cuda.is_initialized() and "cuda" not in self._set_up.restored:
                 torch.cuda.manual_seed_all(seed)  # takes effect when CUDA starts
                 self._set_up.record("torch", seed)  # that call was not the script's
 
-    def _next_seed(self, name: str, moment: int) -> int:
+    def _next_seed(self, name: str) -> int:
         """Return a seed of 31 bits, and record it as zrun's. Scripts pass `torch.initial_seed()` to NumPy."""
-        first_seed = self._first_seeds.setdefault(name, self._set_up.seeds[name])
-        seed = derive_seeds(first_seed, self._rank.attempt, moment).numpy >> 1
+        seed = derive_seeds(self._set_up.seeds[name], self._rank.attempt, _AT_UPDATE).numpy >> 1
         self._set_up.record(name, seed)
         return seed

@@ -1513,13 +1513,10 @@ _ON_REQUEST: Final = (
         modules=("torch",),
         installer=None,
         without="an unseeded script that resumes by itself draws the random numbers of its first steps again",
-        hooks=(
-            Hook("utils.data.DataLoader.__iter__", "Seeds a script again that has loaded its checkpoint"),
-            *_hooks(
-                "get_rng_state set_rng_state random.get_rng_state random.set_rng_state cuda.get_rng_state "
-                "cuda.set_rng_state cuda.get_rng_state_all cuda.set_rng_state_all",
-                "Notes that a restarted script restores the generator",
-            ),
+        hooks=_hooks(
+            "get_rng_state set_rng_state random.get_rng_state random.set_rng_state cuda.get_rng_state "
+            "cuda.set_rng_state cuda.get_rng_state_all cuda.set_rng_state_all",
+            "Notes that a restarted script restores the generator",
         ),
         layer=Layer.RESTART,
     ),
