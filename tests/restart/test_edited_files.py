@@ -1,6 +1,7 @@
 """Which changes of files stop an automatic restart. The attempts run in this process, under the real hooks."""
 
 import errno
+import fileinput
 import multiprocessing
 import os
 import runpy
@@ -178,7 +179,8 @@ def test_a_run_without_a_record_restarts(job):
         ("slurm-7.out", "RATE = 1\nmore\n", False),
         ("results.csv", "RATE = 2\nmore\n", True),
         ("settings.yaml", "RATE = 1\nmore\n", True),
-        ("README.md", "other", False),
+        ("prompt.md", "other", True),
+        ("prompt.md", "RATE = 1\nmore\n", True),
         (".git/HEAD", "other", False),
     ],
 )
@@ -188,6 +190,56 @@ def test_which_changes_are_edits(job, name, text, is_edit):
     use(name)
     job.edit(name, text)
     job.stops(f"{name} was edited") if is_edit else job.restarts()
+
+
+def read_in_library(name):
+    library = Path("../site-packages/cards.py").absolute()
+    scope = {"__name__": "cards", "__file__": str(library), "path": Path(name)}
+    exec("path.read_text()", scope)
+
+
+def read_in_standard_library(name):
+    with fileinput.FileInput(name) as lines:
+        list(lines)
+
+
+@pytest.mark.parametrize(
+    ("read", "is_edit"),
+    [
+        (use, True),
+        (read_in_standard_library, True),
+        (lambda name: use(shutil.copy(name, "../copy.md")), True),
+        (read_in_library, False),
+        (lambda name: read_in_library(shutil.copy(name, "../README.md")), False),
+        (lambda name: shutil.make_archive("../code", "tar"), False),
+        (lambda name: None, False),
+    ],
+    ids=["own", "standard-library", "own-copy", "library", "library-copy", "archived", "unread"],
+)
+def test_a_document_is_an_input_if_the_users_code_reads_it(job, read, is_edit):
+    make("README.md")
+    job.start()
+    read("README.md")
+    job.edit("README.md")
+    job.stops("README.md was edited") if is_edit else job.restarts()
+
+
+@pytest.mark.parametrize("name", ["prompt.md", "settings.yaml"])
+def test_a_library_reads_inputs_too(job, name):
+    make(name)
+    job.start(1, "--prompt=prompt.md")
+    read_in_library(name)
+    job.edit(name)
+    job.stops(f"{name} was edited")
+
+
+def test_a_document_that_the_job_rewrites_is_no_input(job):
+    make("report.md")
+    job.start()
+    use("report.md")
+    job.steps.append(1)
+    Path("report.md").write_text("loss: 1\n")
+    job.restarts()
 
 
 def replace(name):

@@ -23,6 +23,7 @@ from zrun.restart.edits.comparison import InputChanges, find_changes
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
 from zrun.restart.edits.selection import InputSelection, absolute
+from zrun.watch.process import own_modules
 
 if TYPE_CHECKING:
     from zrun.watch.rank.context import RankContext
@@ -102,7 +103,9 @@ class _Listener(threading.local):
             recorder.note_written(name, is_set_up=_steps.is_set_up())
         elif event == "open":
             may_be_settings = self.reads_settings and not name.endswith(".pyc") and _steps.is_set_up()
-            if may_be_settings and _find_opener() not in _COPIERS | _IMPORTERS:
+            if not may_be_settings or _find_opener() in _COPIERS | _IMPORTERS:
+                return
+            if not (recorder.selection.is_document(absolute(name)) and _is_opened_by_library()):
                 recorder.note_read(name)
         elif event == "shutil.copyfile":
             if isinstance(args[1], str | bytes | os.PathLike):
@@ -125,6 +128,20 @@ def _find_opener() -> object:
     while frame is not None and str(frame.f_globals.get("__name__")).startswith(_OPENERS):
         frame = frame.f_back
     return None if frame is None else frame.f_globals.get("__name__")
+
+
+def _is_opened_by_library() -> bool:
+    """Whether an installed package opens the file. The standard library, such as `codecs`, acts for its caller."""
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
+    while frame is not None:
+        module, file = str(frame.f_globals.get("__name__")), frame.f_globals.get("__file__")
+        if not module.startswith(_OPENERS):
+            if isinstance(file, str) and own_modules.is_user_file(absolute(file)):
+                return False
+            if module.partition(".")[0] not in sys.stdlib_module_names:
+                return isinstance(file, str)  # code without a file, as of `python -c`, is the user's
+        frame = frame.f_back
+    return False
 
 
 def install(patches: Patches, rank: "RankContext | None") -> None:

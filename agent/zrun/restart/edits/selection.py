@@ -39,14 +39,17 @@ class InputSelection:
             is_own = own_modules.is_user_file(file) and not is_cache(inner_path)
             return is_own and "/transformers_modules/" not in inner_path and not self._is_generated(file)
 
-        name = file.rpartition("/")[2]
-        if name.endswith(_DOCUMENT_SUFFIXES) or name.removesuffix(".txt") in _DOCUMENT_NAMES:
-            return False
         if file in self.named:
             return not file.startswith(("/dev/fd/", "/dev/std", "/proc/"))
         # Hidden folders and installed packages have the settings of tools.
         is_of_tool = "/." in inner_path or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
         return bool(root) and not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
+
+    def is_document(self, file: str) -> bool:
+        """Whether the file is an input only if the user's own code reads it, as a prompt. No argument names it."""
+        name = file.rpartition("/")[2]
+        is_prose = name.endswith(_DOCUMENT_SUFFIXES) or name.removesuffix(".txt") in _DOCUMENT_NAMES
+        return is_prose and file not in self.named
 
     def _is_generated(self, file: str) -> bool:
         folders = (f"{absolute(folder)}/" for folder in map(env.get, _GENERATED_IN) if folder)
