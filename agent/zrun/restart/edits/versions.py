@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.formats.script_saves.file_types import is_metrics
-
-_LOG_SUFFIXES: Final = (".log", ".out", ".ndjson")
+_ROW_SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".log", ".out")
+"""The formats of tables and logs. `.txt` is none, since a new row there looks like a new sentence of a prompt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +31,7 @@ def is_edited(file: str, version: InputVersion) -> bool:
     """Compare the file with an earlier version. Raises OSError."""
     with Path(file).open("rb") as stream:
         content = stream.read(-1 if version.tree else version.size + 1)
-    if is_metrics(file) or file.endswith(_LOG_SUFFIXES):
+    if file.endswith(_ROW_SUFFIXES):
         content = content[: version.size]  # new rows are no edit
     if digest_of(content) == version.digest:
         return False
