@@ -30,3 +30,12 @@ def test_a_state_has_its_optimizers_settings(monkeypatch, requested, allowed, ra
     settings.resume(SAVED[KEY])
     assert settings.refused_changes == ("" if allowed else "lr of group 0 was 0.1, not 0.2")
     assert optimizer.param_groups[0]["lr"] == pytest.approx(rate or 0.01)
+
+
+def test_a_state_says_that_its_script_has_set_the_rate():
+    optimizer = torch.optim.Adam([torch.zeros(1)], lr=0.2)
+    settings = OptimizerSettings(Mock(rank=0, attempt=3, settings=RankSettings(allow_changed=[KEY])))
+    settings.built = Built.of([optimizer], [], lambda: 8)
+    optimizer.param_groups[0]["lr"] = 0.01
+    settings.resume(SAVED[KEY] | {"rate_set_by_script": True})
+    assert optimizer.param_groups[0]["lr"] == 0.01

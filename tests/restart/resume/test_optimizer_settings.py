@@ -152,3 +152,75 @@ def test_a_state_without_a_record_is_never_refused(schedule, rate, options, outc
     parent = Attempt(0.1, schedule=schedule).train(7)
     parent.settings.record = None
     assert Attempt(rate, parent, schedule=schedule, **options).outcome == outcome
+
+
+@pytest.mark.parametrize("options", [{}, ALLOWED])
+def test_a_state_without_a_record_keeps_the_decay_of_a_plateau(options):
+    parent = Attempt(0.1, schedule="plateau").train(5)
+    parent.settings.record = None
+    resumed = Attempt(0.1, parent, schedule="plateau", **options).train(1)
+    assert (resumed.outcome, resumed.rates) == ("warned" if options else "", [0.025, 0.125])
+    assert resumed.settings.record is None
+
+
+def resume_plain(optimizer, saved, rate, **settings):
+    """Restore the `rate`, and return the settings before their report."""
+    rank = Mock(rank=0, attempt=2, settings=RankSettings(requested_attempt=2, **settings))
+    resumed = OptimizerSettings(rank)
+    resumed.built = Built.of([optimizer], [], lambda: 8)
+    optimizer.param_groups[0]["lr"] = rate
+    resumed.apply(saved)
+    return resumed, rank
+
+
+RECORD = {"groups": [{"lr": 0.1}], "global_batch": 8}
+
+
+@pytest.mark.parametrize("options", [{}, ALLOWED])
+@pytest.mark.parametrize("loaded_rate", [0.025, 0.05], ids=["same step", "earlier step"])
+@pytest.mark.parametrize(("momentum", "default"), [(0.9, 1.0), (0, 0.1)], ids=["with state", "without state"])
+def test_a_rate_that_the_script_has_loaded_is_no_new_setting(momentum, default, loaded_rate, options):
+    weight = torch.zeros(1)
+    weight.grad = torch.ones(1)
+    earlier = torch.optim.SGD([weight], lr=loaded_rate, momentum=momentum)
+    earlier.step()
+    optimizer = torch.optim.SGD([{"params": [weight], "lr": 0.1}], lr=default, momentum=momentum)
+    optimizer.load_state_dict(earlier.state_dict())
+
+    resumed, rank = resume_plain(optimizer, RECORD, 0.025, **options)
+    resumed.report()
+    assert (resumed.refused_changes, optimizer.param_groups[0]["lr"], resumed.record) == ("", 0.025, RECORD)
+    assert rank.warn.called == (loaded_rate != 0.025)
+
+
+def test_the_state_that_adagrad_begins_with_is_no_load():
+    optimizer = torch.optim.Adagrad([torch.zeros(1)], lr=0.2)
+    resume_plain(optimizer, RECORD, 0.025, **ALLOWED)
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05)
+
+
+def test_a_schedule_that_has_reached_the_new_rate_by_chance_is_refused():
+    assert Attempt(0.01, Attempt(0.1).train(4)).outcome == "refused"
+
+
+@pytest.mark.parametrize("saved", [None, RECORD])
+def test_a_rate_that_the_script_sets_after_the_restore_is_not_reported_and_never_scaled(saved):
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.01)
+    group = optimizer.param_groups[0]
+    resumed, rank = resume_plain(optimizer, saved, 0.1)
+    group["lr"] = 0.01
+    resumed.report()
+    assert (resumed.refused_changes, rank.warn.called) == ("", False)
+    assert resumed.record["rate_set_by_script"] is True
+
+    group["initial_lr"] = 0.01
+    resume_plain(optimizer, resumed.record, 0.005, **ALLOWED)
+    assert group["lr"] == 0.005
+
+
+def test_a_rate_that_a_schedule_may_overwrite_is_still_refused():
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.01)
+    resumed, _ = resume_plain(optimizer, RECORD, 0.1)
+    optimizer.param_groups[0].update(lr=0.01, initial_lr=0.1)
+    resumed.report()
+    assert resumed.refused_changes == "lr of group 0 was 0.1, not 0.01"

@@ -284,6 +284,8 @@ class TrainCall:
             path = str(checkpoints.folder_of(self.trainer.args, self.trainer.state.global_step))
         if not self._restores_zrun_state:
             settle_optimizer_settings(self._checkpoints, path, self.trainer.args.world_size)
+            # Trainer's schedules overwrite a rate that a callback puts into the groups, so do not wait for those.
+            self._checkpoints.optimizer_settings.report()
 
     def model_loaded(self) -> None:
         """Have the verifier compare the loaded weights with the saved ones, and reload them if they differ."""

@@ -248,12 +248,14 @@ def _should_remove_checkpoint(original: Callable[..., bool], callback: Any, /, *
 
 def _on_run_start(original: Callable[..., Any], loop: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Start following the training, after the `on_train_start` hooks, which may freeze modules."""
-    result = original(loop, *args, **kwargs)
     fit = fit_of(getattr(loop, "trainer", None))
+    # This comes before the hooks, so that a rate which they set is not scaled. It needs the loader, for the batch.
     if fit.checkpoints is not None and not fit.restores_zrun_state:
         path = None if loop.trainer.ckpt_path is None else str(loop.trainer.ckpt_path)
         fit.guards.checkpoints.call(settle_optimizer_settings, fit.checkpoints, path, loop.trainer.world_size)
+    result = original(loop, *args, **kwargs)
     if fit.checkpoints is not None:
+        fit.guards.checkpoints.call(fit.checkpoints.optimizer_settings.report)
         fit.guards.checkpoints.call(
             fit.checkpoints.track_model, lambda: model_changes(loop.trainer), loop.trainer.optimizers
         )

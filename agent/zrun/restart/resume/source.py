@@ -151,7 +151,7 @@ def find_samples(checkpoints: FrameworkCheckpoints, path: str, world_size: int) 
 
 
 def settle_optimizer_settings(checkpoints: FrameworkCheckpoints, path: str | None, world_size: int) -> None:
-    """Call once the framework has loaded its checkpoint at `path`, or none. Collective."""
+    """Call once the framework has loaded its checkpoint at `path`, or none, and then `report`. Collective."""
     settings = checkpoints.optimizer_settings
     if path is None:
         settings.begin()
@@ -159,7 +159,7 @@ def settle_optimizer_settings(checkpoints: FrameworkCheckpoints, path: str | Non
     saved = checkpoints.find_entry(str(Path(path).absolute())).get(OPTIMIZER)
     if current_rank().attempt > 1:  # only the leader has the checkpoint's entry
         saved = next(filter(None, _gather(saved, world_size)), None)
-    settings.resume(saved)
+    settings.apply(saved)
 
 
 def _agree(checkpoints: FrameworkCheckpoints, state: Candidate | None, gather: _Gather) -> _AgreedSource:
