@@ -61,6 +61,17 @@ def follow(attempt, schedule, steps):
     return attempt
 
 
+def with_optimizer(attempt, kind):
+    attempt.optimizers = [kind(attempt.model.parameters(), lr=0.001)]
+    return attempt
+
+
+def at_a_later_rate(attempt):
+    """Restore the place in a schedule, without which an attempt with no trained weights would be a start-over."""
+    attempt.optimizers[0].param_groups[0]["lr"] = cosine(5)
+    return attempt
+
+
 def train_and_save(attempt, schedule):
     follow(follow(attempt, schedule, range(14)).save(), schedule, range(14, 18))
 
@@ -140,6 +151,15 @@ def test_a_start_over_goes_on(begin):
     assert goes_on(second)
 
 
+@pytest.mark.parametrize("schedule", [cosine, warm_up_and_cosine, lambda _: 0.001])
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam, torch.optim.Adagrad])
+def test_a_start_over_that_reads_its_checkpoint_for_a_number_goes_on(begin, schedule, kind):
+    train_and_save(with_optimizer(begin(1), kind), schedule)
+    second = with_optimizer(begin(2), kind)
+    torch.load("last.pt")
+    assert goes_on(follow(second, schedule, range(5)))
+
+
 def test_a_repeated_warm_up_goes_on(begin):
     train_and_save(begin(1), warm_up)
     assert goes_on(follow(begin(2).load(), warm_up, range(5)))
@@ -168,7 +188,7 @@ def test_a_save_without_a_record_of_the_beginning_resumes_as_before(begin):
     reference = json.loads(path.read_text())
     del reference["beginning"]
     path.write_text(json.dumps(reference))
-    assert begin(2).load(without=".").train(4).outcome[2] == ["weights-differ"]
+    assert at_a_later_rate(begin(2).load(without=".")).train(4).outcome[2] == ["weights-differ"]
 
 
 # These stop
@@ -178,13 +198,21 @@ def test_a_save_without_a_record_of_the_beginning_resumes_as_before(begin):
 @pytest.mark.parametrize("train", ["train", "fit"])
 def test_untrained_weights_end_the_restart_before_its_update(begin, without, named, train):
     getattr(begin(1), train)(5).save()
-    second = begin(2).load(without=without)
+    second = at_a_later_rate(begin(2).load(without=without))
     before = second.model[1].weight.clone()
     with pytest.raises(ResumeRiskError, match="were as before the job's first step"):
         getattr(second, train)()
     assert second.outcome[2] == ["training-reset"]
     assert named in second.of(RankEventKind.RESUME_RISK, "what")[0]
     assert torch.equal(before, second.model[1].weight)
+
+
+def test_untrained_weights_with_a_restored_optimizer_are_no_start_over(begin):
+    with_optimizer(begin(1), torch.optim.Adam).train(5).save_all()
+    second = with_optimizer(begin(2), torch.optim.Adam)
+    second.optimizers[0].load_state_dict(torch.load("last.pt")["optimizer"])
+    with pytest.raises(ResumeRiskError, match="4 of 4 tensors"):
+        second.train()
 
 
 def test_the_weights_of_a_second_optimizer_count_too(begin):
@@ -201,7 +229,7 @@ def test_the_record_outlasts_a_sound_resume(begin):
     begin(1).train(5).save()
     begin(2).load().train(5).save()
     with pytest.raises(ResumeRiskError, match="4 of 4 tensors"):
-        begin(3).load(without=".").train()
+        at_a_later_rate(begin(3).load(without=".")).train()
 
 
 @pytest.mark.parametrize("schedule", [cosine, warm_up_and_cosine])
@@ -220,7 +248,7 @@ def test_a_checkpoint_that_the_restart_has_replaced_comes_back(begin, without, s
     saved = Path("last.pt").read_bytes()
     second = follow(begin(2).load(without=without), cosine, range(saves_after)).save()
     with pytest.raises(ResumeRiskError):
-        follow(second, cosine, range(saves_after, 3))
+        follow(second, cosine, [14] if without else range(saves_after, 3))
     assert Path("last.pt").read_bytes() != saved
     undo_restart(Ledger(Path("run/node-0").absolute(), 2, 0), are_all_gone=True)
     assert Path("last.pt").read_bytes() == saved

@@ -1,8 +1,8 @@
 """Records how the job's training began, and ends an automatic restart that is back there after reading a checkpoint.
 
 Other weights or rates than the saved ones are no proof of harm: a script may resume from an average, or with a schedule
-that is a step off. The weights or the rates of the job's first steps are. Each save's reference has the record, and an
-attempt that resumes from the save takes it over.
+that is a step off. The weights or the rates of the job's first steps are, unless the whole training starts over. Each
+save's reference has the record, and an attempt that resumes from the save takes it over.
 """
 
 import math
@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from zrun.core.diagnosis.risks import TRAINING_RESET
-from zrun.restart.verify import digests, live_objects
+from zrun.restart.verify import digests, live_objects, optimizer_state
 from zrun.restart.verify.digests import DigestComparison
 from zrun.restart.verify.learning_rates import read_rates
 from zrun.restart.verify.references import Beginning, Reference
@@ -96,6 +96,21 @@ class BeginningCheck:
         self._has_resumed = True
         self._first_optimizer = None  # it may have served only a warm-up
         self.record = reference.beginning
+
+    def is_start_over(self, reference: Reference) -> bool:
+        """Whether the weights, the optimizer and the rate are all as at the job's first step.
+
+        The script has then read the save for something else, such as the best score so far.
+        """
+        if not self.record.rates:
+            return False
+        optimizers = [*self._weights.optimizers] or live_objects.optimizers()
+        rates = [max(read_rates(live_objects.real_optimizer(optimizer)), default=0.0) for optimizer in optimizers]
+        has_first_rate = any(math.isclose(rate, self.record.rates[0], rel_tol=HOST_TOLERANCE) for rate in rates)
+        if not has_first_rate or any(map(optimizer_state.digest_of_history, optimizers)):
+            return False
+        comparison = self._weights.compare(replace(reference, saved=self.record.weights, changed={}, reliable=True))
+        return bool(comparison.equal) and not comparison.different
 
     def compare_weights(self, source: str, reference: Reference, comparison: DigestComparison) -> None:
         """Act if the tensors that differ from the save mostly have their values from before the job's first step."""

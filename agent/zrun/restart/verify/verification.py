@@ -348,7 +348,8 @@ class Verifier:
         if match.comparison.different and match.reference.changed:
             match = check.repair(resume, match, self._references)
 
-        if not resume.is_caused_by_zrun:  # otherwise any difference ends the job
+        starts_over = comparable and self._beginning_guard.call(self.beginning_check.is_start_over, match.reference)
+        if not starts_over and not resume.is_caused_by_zrun:  # otherwise any difference ends the job
             with self._beginning_guard:
                 self.beginning_check.compare_weights(resume.source, match.reference, match.comparison)
 
@@ -361,7 +362,7 @@ class Verifier:
         # trainings, or have another global batch. They then go unchecked.
         if self._training.step != save.step or resume.of_later_training or self.has_other_steps:
             return
-        if self._rank.rank == 0:  # no other records its rates
+        if not starts_over and self._rank.rank == 0:  # no other records its rates
             with self._beginning_guard:
                 earlier_rates = read_recorded_rates(self.recorder, save.attempt, save.step)
                 self.beginning_check.expect_rates(resume.source, save.step, earlier_rates)
