@@ -111,3 +111,9 @@ def test_only_a_save_that_lists_lost_objects_stops_a_restart(progress, monkeypat
 
     lost_state.end_if_lost(context, saved | {"lost": ["average", "StepLR"]}, 6)
     assert "would lose average" in end_job.call_args.args[2]
+
+
+def test_a_save_lists_the_names_of_its_unsaved_warm_ups():
+    variables = {"warm_ups": ["warm"]}
+    lost_state.record_warm_ups(variables, ["LinearLR"])
+    assert variables == {"warm_ups": ["LinearLR", "warm"]}

@@ -10,7 +10,7 @@ from zrun.restart.verify import results
 __all__ = ["process_group", "run"]
 
 AUTOMATIC = {"strict": False, "requested_attempt": 1}
-SCHEDULERS = "from torch.optim.lr_scheduler import LambdaLR, LinearLR, SequentialLR, StepLR\n"
+SCHEDULERS = "from torch.optim.lr_scheduler import ConstantLR, LambdaLR, LinearLR, SequentialLR, StepLR\n"
 REFRESH = "other.load_state_dict(model.state_dict())"
 
 
@@ -52,6 +52,19 @@ HARMLESS = {
     "average that is gone": loop(COPY, f"if run.step == 20: ema = None\nif ema:\n    {FOLLOW}"),
     "average that begins later": loop("ema = None", f"if run.step == 26: {COPY}\nif ema:\n    {FOLLOW}"),
     "warm-up": scheduled("LambdaLR(optimizer, lambda step: min(1, (step + 1) / 5))"),
+    "constant rate": scheduled("LambdaLR(optimizer, lambda step: 1)"),
+    "constant warm-up that has not ended": scheduled("ConstantLR(optimizer, 0.1, total_iters=28)"),
+    "constant factor of 1": scheduled("ConstantLR(optimizer, 1.0)"),
+    "warm-up of the first epoch": scheduled("LinearLR(optimizer, 0.1, total_iters=5)", "if not epoch: schedule.step()"),
+    "warm-up that is built in the first epoch": scheduled(
+        "None", "if schedule: schedule.step()", "schedule = None if epoch else LinearLR(optimizer, 0.1, total_iters=9)"
+    ),
+    "latest gradients": loop(
+        "gradients = {}",
+        "(model(batch) - 3).square().mean().backward()\n"
+        "for name, weight in model.named_parameters(): gradients[name] = weight.grad.clone()\n"
+        "optimizer.zero_grad()",
+    ),
     "warm-up that ends": scheduled("LinearLR(optimizer, 0.1, total_iters=5)", "if run.step <= 5: schedule.step()"),
     "warm-up before a saved schedule": loop(
         f"{SCHEDULERS}warm = LinearLR(optimizer, 0.1, total_iters=5)\ndecay = StepLR(optimizer, 3)",
@@ -84,6 +97,7 @@ LOST = {
     "optimizer": ("other", loop("other = torch.optim.Adam(model.parameters())", "learn(model, other, batch)")),
     "scheduler": ("schedule", scheduled("StepLR(optimizer, 4)")),
     "scheduler before its first decay": ("schedule", scheduled("StepLR(optimizer, 28)")),
+    "function that has lowered the rate": ("schedule", scheduled("LambdaLR(optimizer, lambda step: 0.9**step)")),
     "scheduler of epochs": ("schedule", scheduled("StepLR(optimizer, 1)", "", "if epoch: schedule.step()")),
     "warm-up and decay": (
         "schedule",
@@ -109,6 +123,31 @@ def test_each_can_be_exempted(run, kind, is_exempt_at_first):
     assert any(stop_reasons(run)) != is_exempt_at_first
     run.attempt(script, **AUTOMATIC, transient=[name])
     assert not any(stop_reasons(run))
+
+
+MULTIPLYING = {
+    "linear": scheduled("LinearLR(optimizer, 0.01, total_iters=5)"),
+    "unfinished": scheduled("LinearLR(optimizer, 0.01, total_iters=28)"),
+    "constant": scheduled("ConstantLR(optimizer, 0.1, total_iters=5)"),
+    "nested": scheduled("SequentialLR(optimizer, [LinearLR(optimizer, 0.1, 1, 28), StepLR(optimizer, 3)], [28])"),
+    "of epochs": scheduled("LinearLR(optimizer, 0.1, total_iters=2)", "", "if epoch: schedule.step()"),
+}
+
+
+@pytest.mark.parametrize("kind", MULTIPLYING)
+def test_a_warm_up_that_would_multiply_the_restored_rate_ends_the_restart(run, kind):
+    run.attempt(MULTIPLYING[kind], save=25, crash=27, **AUTOMATIC)
+    with pytest.raises(ResumeRiskError, match="from step 25 would lose schedule, which"):
+        run.attempt(MULTIPLYING[kind], **AUTOMATIC)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"transient": ["schedule"]}, {"transient": ["LinearLR"]}, {"requested_attempt": 2}]
+)
+def test_such_a_warm_up_goes_on_if_it_is_exempt_or_the_user_resumes(run, settings):
+    run.attempt(MULTIPLYING["linear"], save=25, crash=27, **AUTOMATIC)
+    run.attempt(MULTIPLYING["linear"], **AUTOMATIC | settings)
+    assert [note["resumed_step"] for note in run.notes if "resumed_step" in note] == [25]
 
 
 def test_a_scheduler_can_be_exempted_by_its_class(run):

@@ -2,9 +2,11 @@
 
 Each save of a Session lists those objects under LOST, among the audit's record of the variables: modules and averages
 (variables/tensors.py), and optimizers and schedulers (unregistered.py). A save of 0.10.0 has no such list.
+
+WARM_UPS lists the schedulers that are lost only if the script steps them again, which a save cannot tell.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from zrun.core.diagnosis.risks import STATE_LOST
@@ -15,6 +17,7 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
 LOST: Final = "lost"
+WARM_UPS: Final = "warm_ups"
 _MAX_NAMED: Final = 4
 
 
@@ -28,13 +31,24 @@ def record_lost(context: RankContext, variables: dict[str, Any], names: list[str
     training_of(context).protection_reporter.note_stop(reason)
 
 
+def record_warm_ups(variables: dict[str, Any], names: list[str]) -> None:
+    """Add to the restored names: a scheduler that steps once an epoch may not have stepped yet in this attempt."""
+    if names:
+        variables[WARM_UPS] = sorted({*variables.get(WARM_UPS, ()), *names})
+
+
 def end_if_lost(context: RankContext, variables: Mapping[str, Any], step: int) -> None:
-    """Call with the record of the save that has just been restored. A drill goes on, to show the difference."""
+    """Call with the record of the save that has just been restored."""
+    end_for_loss(context, variables.get(LOST, ()), step)
+
+
+def end_for_loss(context: RankContext, lost: Iterable[str], step: int) -> None:
+    """End a resume from `step` that the user has not asked for. A drill goes on, to show the difference."""
     is_unasked = context.settings.is_launch_unasked or context.is_automatic_restart
     if not is_unasked or context.drill_tracer is not None:
         return
     exemptions = Exemptions()
-    if names := [name for name in variables.get(LOST, ()) if not exemptions.covers(name)]:
+    if names := [name for name in lost if not exemptions.covers(name)]:
         listed = format_list(names, _MAX_NAMED)
         what = f"a resume from step {step} would lose {listed}, which the script has not passed to Session"
         hint = (

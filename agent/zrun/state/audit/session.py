@@ -21,7 +21,7 @@ from zrun.restart.models.byte_view import dense, dtype_name
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.changes import Changes
-from zrun.state.audit.lost_state import record_lost
+from zrun.state.audit.lost_state import WARM_UPS, end_for_loss, record_lost, record_warm_ups
 from zrun.state.audit.measurements import StepMeasurements
 from zrun.state.audit.unregistered import Unregistered
 from zrun.state.audit.variables.audit import VariableAudit
@@ -74,7 +74,10 @@ class Audit:
         self._variables: VariableAudit | None = None
         self._variables = self._variable_guard.call(create_variable_audit)
         self._scanner = self._state_guard.call(Changes, train_state)
-        self._optimizer_check = self._optimizer_guard.call(Unregistered, train_state, self._optimizer_guard)
+        self._lost_warm_ups = set(self.variables.get(WARM_UPS, ()))
+        self._optimizer_check = self._optimizer_guard.call(
+            Unregistered, train_state, self._optimizer_guard, self._end_if_warm_up_repeats
+        )
 
         self._measurements = StepMeasurements(context, train_state, step, self._repeat_guard, self._risks.append)
         self.reported = self._repeat_guard.wrap(self._measurements.reported)
@@ -165,11 +168,20 @@ class Audit:
             names = {} if self._variables is None else self._variables.stepping_names
             self._risks += self._optimizer_guard.call(self._optimizer_check.check, names) or []
 
+    def _end_if_warm_up_repeats(self, scheduler: Any) -> None:
+        if self._lost_warm_ups and self._optimizer_check is not None and self._variables is not None:
+            self._variable_guard.call(self._variables.find_names)  # it may step before the attempt's first scan
+            name = self._optimizer_check.name_if_unsaved(scheduler, self._variables.stepping_names)
+            if name is not None and name in self._lost_warm_ups:
+                end_for_loss(self._context, [name], self._resumed_step)
+
     def _record_lost(self, variables: VariableAudit) -> None:
         if (lost := variables.lost) is None:
             return
         if self._optimizer_check is not None:
             lost += self._optimizer_guard.call(self._optimizer_check.find_lost, variables.stepping_names) or []
+            warm_ups = self._optimizer_guard.call(self._optimizer_check.find_warm_ups, variables.stepping_names)
+            record_warm_ups(variables.record, warm_ups or [])
         record_lost(self._context, variables.record, list(dict.fromkeys(lost)))
 
     def _scan(self, values: Mapping[str, Any] | None, omitted: list[str]) -> None:

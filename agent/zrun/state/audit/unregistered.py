@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ConstantLR, LambdaLR, LinearLR, LRScheduler, ReduceLROnPlateau
 
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import acquire
@@ -24,10 +24,10 @@ class Unregistered:
     """Observes every optimizer and scheduler of the process until `close`.
 
     Hooks note each object whose step() runs, and `check` judges those objects. `guard` keeps a failure of the hooks
-    from reaching the script.
+    from reaching the script. `on_first_step` gets each scheduler from the set-up that is about to take its first step.
     """
 
-    def __init__(self, train_state: TrainState, guard: Guard) -> None:
+    def __init__(self, train_state: TrainState, guard: Guard, on_first_step: Callable[[Any], None]) -> None:
         self._train_state = train_state
         self._stepped: dict[int, weakref.ref[Any]] = {}
         """By id, the objects that have stepped since the last `check`, and are yet to be judged."""
@@ -38,7 +38,7 @@ class Unregistered:
         self._unsaved: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The objects that have been reported."""
         self._exemptions = Exemptions()
-        self._scheduler_steps = _SchedulerSteps(guard)
+        self._scheduler_steps = _SchedulerSteps(guard, on_first_step)
         observe = guard.wrap(self._observe)
         # `acquire` returns None if the hook is not available.
         optimizer_patches = acquire("optimizer-audit")
@@ -99,6 +99,16 @@ class Unregistered:
             if not self._is_exempt(unsaved, names) and self._is_needed(unsaved)
         ]
 
+    def find_warm_ups(self, names: Mapping[int, str]) -> list[str]:
+        """Return the names of the reported warm-ups that would multiply a restored rate again."""
+        return [
+            _name_of(unsaved, names) for unsaved in self._unsaved.values() if self._scheduler_steps.multiplies(unsaved)
+        ]
+
+    def name_if_unsaved(self, stepped: Any, names: Mapping[int, str]) -> str | None:
+        """Return the object's name, unless it is saved or exempt."""
+        return None if id(stepped) in self._saved_ids() or self._is_exempt(stepped, names) else _name_of(stepped, names)
+
     def _is_exempt(self, stepped: Any, names: Mapping[int, str]) -> bool:
         return self._exemptions.covers(type(stepped).__name__) or self._exemptions.covers(_name_of(stepped, names))
 
@@ -156,10 +166,16 @@ def _subclasses(kind: type[object]) -> Iterator[Any]:
 class _SchedulerSteps:
     """Follows what each scheduler does to its rates, which tells a mere warm-up from a schedule."""
 
-    def __init__(self, guard: Guard) -> None:
+    def __init__(self, guard: Guard, on_first_step: Callable[[Any], None]) -> None:
+        self._on_first_step = on_first_step
+        self._note = guard.wrap(self._note_step)
         self._read_rates = guard.wrap(lambda scheduler: read_rates(getattr(scheduler, "optimizer", None)))
         self._compare = guard.wrap(self._compare_rates)
-        self._is_in_step = False
+        self._outermost: Any = None
+        """The scheduler whose step() is running."""
+        self._built_in_loop: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._multiplying: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """Each LinearLR and ConstantLR that has multiplied the optimizer's rate, or the scheduler around it."""
         # By id. A scheduler that steps only inside another, such as SequentialLR, is in neither.
         self._warming: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The schedulers that have raised a rate or held it below its initial value, and have lowered none."""
@@ -167,6 +183,9 @@ class _SchedulerSteps:
 
     def is_needed(self, scheduler: Any) -> bool:
         return id(scheduler) in self._needed
+
+    def multiplies(self, scheduler: Any) -> bool:
+        return id(scheduler) in self._warming and id(scheduler) in self._multiplying
 
     def around(
         self, observe: Callable[[Any], None], original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any
@@ -177,18 +196,31 @@ class _SchedulerSteps:
         if has_argument and not isinstance(scheduler, ReduceLROnPlateau):
             return original(scheduler, *args, **kwargs)
         observe(scheduler)
-        if self._is_in_step:
+        self._note(scheduler)
+        if self._outermost is not None:
             return original(scheduler, *args, **kwargs)
 
         rates_before = self._read_rates(scheduler)
-        self._is_in_step = True
+        self._outermost = scheduler
         try:
             result = original(scheduler, *args, **kwargs)
         finally:
-            self._is_in_step = False
+            self._outermost = None
         if rates_before:
             self._compare(scheduler, rates_before)
         return result
+
+    def _note_step(self, scheduler: Any) -> None:
+        outermost = scheduler if self._outermost is None else self._outermost
+        # ConstantLR multiplies the rate only once, at its end.
+        ends_constant = isinstance(scheduler, ConstantLR) and scheduler.last_epoch + 1 == scheduler.total_iters
+        if isinstance(scheduler, LinearLR) or ends_constant:
+            self._multiplying[id(outermost)] = outermost
+        last_epoch = getattr(scheduler, "last_epoch", None)
+        if last_epoch == -1:  # the step of its constructor
+            self._built_in_loop[id(scheduler)] = scheduler
+        elif last_epoch == 0 and id(scheduler) not in self._built_in_loop:
+            self._on_first_step(outermost)
 
     def _compare_rates(self, scheduler: Any, rates_before: list[float]) -> None:
         if getattr(scheduler, "last_epoch", None) == 0:  # the step of its constructor
@@ -202,5 +234,10 @@ class _SchedulerSteps:
             self._needed[key] = scheduler
         elif key not in self._needed and (after > before or (isinstance(initial, float) and after < initial)):
             self._warming[key] = scheduler
-        elif key not in self._warming:  # it has yet to change the rate, like StepLR before its first decay
-            self._needed[key] = scheduler
+        elif key not in self._warming and not _may_be_constant(scheduler):
+            self._needed[key] = scheduler  # it has yet to change the rate, like StepLR before its first decay
+
+
+def _may_be_constant(scheduler: Any) -> bool:
+    """Whether this is a usual way to write a constant rate, as in Transformers' schedule "constant"."""
+    return isinstance(scheduler, LambdaLR) or (isinstance(scheduler, ConstantLR) and scheduler.factor == 1)

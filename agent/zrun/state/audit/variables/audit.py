@@ -92,7 +92,7 @@ class VariableAudit:
         if not self._has_begun or is_capturing():
             return
         self.record.pop("numbers", None)
-        walk = VariableWalk(self._scopes.read(), self._scopes.is_own, self._train_state, self._run_state())
+        walk = self._walk()
         self.stepping_names = walk.stepping_names
         lost = self._counters.compare(walk, has_updated=self._has_updated, continues_epoch=self._continues_epoch)
         for risk in lost + self._numbers.compare(walk):
@@ -105,6 +105,13 @@ class VariableAudit:
         except RuntimeError as error:
             if device_error_code(message_of(error)) is None:  # a device's error is left to the script's next call
                 raise
+
+    def find_names(self) -> None:
+        """Bring `stepping_names` up to date, also before the first step."""
+        self.stepping_names = self._walk().stepping_names
+
+    def _walk(self) -> VariableWalk:
+        return VariableWalk(self._scopes.read(), self._scopes.is_own, self._train_state, self._run_state())
 
     def flush(self) -> None:
         """Compare the checksums that have arrived from the device."""

@@ -20,6 +20,8 @@ _MAX_CANDIDATES: Final = 8
 _SAMPLES: Final = 32
 _STRIDE: Final = 7919
 """A prime, so that the samples fall into different rows and columns."""
+_MIN_SIMILARITY: Final = 0.5
+"""The cosine of unrelated samples is about 0, with a standard deviation of 0.18."""
 INTEGERS_BY_SIZE: Final = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -43,6 +45,8 @@ class RecentWeights:
         self._layout: tuple[torch.Size, torch.device] | None = None
         self._positions: torch.Tensor | None = None
         self._samples: deque[torch.Tensor] = deque(maxlen=2 * MAX_SCAN_INTERVAL * _MAX_SOURCES)
+        self._oldest: torch.Tensor | None = None
+        """The first sample, which a slow average may resemble more than the recent ones."""
 
     def follow(self, sources: list[torch.Tensor]) -> None:
         """Sample these tensors, which have one shape, from now on. The first is the trained weight."""
@@ -54,6 +58,7 @@ class RecentWeights:
             self._layout = (part.shape, part.device)
             self._positions = torch.arange(_SAMPLES, device=part.device) * _STRIDE % part.numel()
             self._samples.clear()
+            self._oldest = self._take(part)
         self.sample()
 
     def sample(self) -> None:
@@ -67,10 +72,11 @@ class RecentWeights:
             return None
         return read_values(part, self._positions)
 
-    def is_copy(self, candidates: list[torch.Tensor]) -> torch.Tensor | bool:
+    def is_spare(self, candidates: list[torch.Tensor], *, is_module: bool) -> torch.Tensor | bool:
         """Return whether one of these tensors is a copy of a recent sample. The answer may be on a device.
 
-        Zeros count too, which is what a sum of gradients holds between two updates.
+        Zeros count too, which is what a sum of gradients holds between two updates. So do tensors outside a module
+        that resemble no sample, such as the latest gradients: they are no average of the weights.
         """
         taken = [values for part in candidates[-_MAX_CANDIDATES:] if (values := self._take(part)) is not None]
         if not taken or not self._samples:
@@ -78,4 +84,8 @@ class RecentWeights:
         recent = torch.stack([*self._samples])
         matches = [(recent.to(values.dtype) == values).all(dim=1).any() for values in taken]
         are_zeros = torch.stack([(values == 0).all() for values in taken]).all()
+        if not is_module:
+            weights = recent if self._oldest is None else torch.cat([recent, self._oldest[None]])
+            cosines = [torch.cosine_similarity(weights.float(), values.float()[None]) for values in taken]
+            matches.append((torch.stack(cosines) < _MIN_SIMILARITY).all())
         return torch.stack([*matches, are_zeros]).any()

@@ -88,7 +88,9 @@ class UnsavedTensors:
                 is_same = key in previous and _is_same_state(walk, entry, previous[key], watched)
                 path, hint = _describe(entry)
                 values = {"key": key, "checksum": checksum, "is_same": is_same, "path": path, "hint": hint}
-                is_spare = self.recent_weights.is_copy(counterparts) if counterparts and is_same else not is_model
+                is_spare: torch.Tensor | bool = not is_model
+                if counterparts and is_same:
+                    is_spare = self.recent_weights.is_spare(counterparts, is_module=_is_module(entry))
                 self.reports.submit(0, values | {"is_spare": is_spare})
         if not has_counterpart:
             self.recent_weights.follow([])
