@@ -125,6 +125,13 @@ def test_each_can_be_exempted(run, kind, is_exempt_at_first):
     assert not any(stop_reasons(run))
 
 
+def test_a_repeated_warm_up_survives_a_second_fault(run):
+    run.attempt(HARMLESS["warm-up"], save=15, crash=17, **AUTOMATIC)
+    run.attempt(HARMLESS["warm-up"], save=25, crash=27, **AUTOMATIC)
+    run.attempt(HARMLESS["warm-up"], **AUTOMATIC)
+    assert [note["resumed_step"] for note in run.notes if "resumed_step" in note] == [25]
+
+
 MULTIPLYING = {
     "linear": scheduled("LinearLR(optimizer, 0.01, total_iters=5)"),
     "unfinished": scheduled("LinearLR(optimizer, 0.01, total_iters=28)"),

@@ -169,7 +169,7 @@ class _SchedulerSteps:
     def __init__(self, guard: Guard, on_first_step: Callable[[Any], None]) -> None:
         self._on_first_step = on_first_step
         self._note = guard.wrap(self._note_step)
-        self._read_rates = guard.wrap(lambda scheduler: read_rates(getattr(scheduler, "optimizer", None)))
+        self._read_rates = guard.wrap(_read_rates_before_step)
         self._compare = guard.wrap(self._compare_rates)
         self._outermost: Any = None
         """The scheduler whose step() is running."""
@@ -236,6 +236,14 @@ class _SchedulerSteps:
             self._warming[key] = scheduler
         elif key not in self._warming and not _may_be_constant(scheduler):
             self._needed[key] = scheduler  # it has yet to change the rate, like StepLR before its first decay
+
+
+def _read_rates_before_step(scheduler: Any) -> list[float]:
+    rates = read_rates(getattr(scheduler, "optimizer", None))
+    # A LambdaLR ignores the optimizer's rate. Its warm-up lowers a restored one, but not the one that it has set.
+    if rates and isinstance(scheduler, LambdaLR) and hasattr(scheduler, "_last_lr"):
+        return [float(rate) for rate in scheduler.get_last_lr()[: len(rates)]]
+    return rates
 
 
 def _may_be_constant(scheduler: Any) -> bool:
