@@ -236,18 +236,6 @@ def test_a_library_reads_inputs_too(job, name):
     job.stops(f"{name} was edited")
 
 
-@pytest.mark.parametrize("read", [use, read_in_library])
-def test_a_hidden_file_is_an_input_whose_text_is_not_stored(job, read):
-    Path(".env").write_text("TOKEN=swordfish\n")
-    job.start()
-    read(".env")
-    job.edit(".env")
-    job.stops(".env was edited")
-    stored = (job.root / "run/node-a" / record.NAME).read_text()
-    assert ".env" in stored
-    assert "swordfish" not in stored
-
-
 def test_a_document_that_the_job_rewrites_is_no_input(job):
     make("report.md")
     job.start()

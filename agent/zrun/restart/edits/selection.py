@@ -41,9 +41,8 @@ class InputSelection:
 
         if file in self.named:
             return not file.startswith(("/dev/fd/", "/dev/std", "/proc/"))
-        # Hidden folders and installed packages have the settings of tools. A hidden file, such as .env, is the user's.
-        folder = inner_path.rpartition("/")[0]
-        is_of_tool = "/." in folder or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
+        # Hidden folders and installed packages have the settings of tools.
+        is_of_tool = "/." in inner_path or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
         return bool(root) and not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
 
     def is_document(self, file: str) -> bool:
