@@ -25,7 +25,6 @@ from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host import atomic_files, procfs
-from zrun.restart.edits import hooks as edit_hooks
 from zrun.watch.process import own_modules, script_children
 from zrun.watch.process.script_children import Worker
 from zrun.watch.rank.context import RankContext
@@ -143,13 +142,17 @@ class _RunsOnUnpickling:
         return runpy.run_path, (_ENTRY, {"ARGUMENTS": arguments}, "__zrun_worker__")
 
 
-def install_preparation(patches: Patches, _rank: RankContext) -> None:
+def install_preparation(patches: Patches, rank: RankContext) -> None:
     """Add zrun's part to the data that the start methods spawn and forkserver pickle for a new process."""
 
     def preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         data = original(*args, **kwargs)
         worker_start = _starting.worker
-        inheritance = edit_hooks.describe_for_child()
+        inheritance = None
+        if is_on("edited-files") and not rank.settings.observe:  # otherwise its layer must not be loaded
+            from zrun.restart.edits import hooks as edit_hooks
+
+            inheritance = edit_hooks.describe_for_child()
         is_followed = worker_start is not None or _starting.may_save or _starting.may_join
         if is_followed or inheritance is not None:
             # multiprocessing ignores this key, but the new process has to unpickle its value.

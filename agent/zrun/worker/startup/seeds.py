@@ -34,7 +34,6 @@ from zrun.formats.batches.step_seeds import derive_seeds
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
-from zrun.worker.startup.resume_seeds import ResumeSeeds
 from zrun.worker.startup.script_imports import imports_zrun
 
 _BEFORE_ANY_STEP: Final = -1
@@ -74,6 +73,8 @@ def seed_script(rank: RankContext, arguments: list[str]) -> None:
     for name in ("numpy.random", "torch"):
         when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
     if rank.attempt > 1:
+        from zrun.worker.startup.resume_seeds import ResumeSeeds  # under --observe, its layer must not be loaded
+
         ResumeSeeds(rank, shares_torch_seed=lambda: seeder.is_for_api or bool(own_job)).install()
 
 
