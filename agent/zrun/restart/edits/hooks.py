@@ -134,7 +134,8 @@ def _is_opened_by_library() -> bool:
     """Whether an installed package opens the file. The standard library, such as `codecs`, acts for its caller."""
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
     while frame is not None:
-        module, file = str(frame.f_globals.get("__name__")), frame.f_globals.get("__file__")
+        module = str(frame.f_globals.get("__name__"))
+        file = frame.f_globals.get("__file__")
         if not module.startswith(_OPENERS):
             if isinstance(file, str) and own_modules.is_user_file(absolute(file)):
                 return False
@@ -192,7 +193,8 @@ class Edits:
 
     @property
     def _is_on(self) -> bool:
-        return bool(env.get(env.ATTEMPT_DIR)) and self._rank.heartbeat is not None and is_on(_FEATURE)
+        has_place = bool(env.get(env.RUN_DIR) and env.get(env.ATTEMPT_DIR))  # the record lies in the run directory
+        return has_place and self._rank.heartbeat is not None and is_on(_FEATURE)
 
     def check(self, _arguments: Sequence[str] = ()) -> None:
         """End an automatic restart whose inputs have changed. Call before the script is even opened."""
