@@ -73,7 +73,7 @@ class Line(torch.nn.Module):
 
 
 def with_own_loop(model):
-    """It does not save its scheduler, and resumes by skipping the trained batches."""
+    """It resumes by skipping the trained batches."""
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE / 20, momentum=0.5)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)
     loader = DataLoader(Points(), BATCH, num_workers=2 if args.augment else 0)
@@ -84,6 +84,7 @@ def with_own_loop(model):
         checkpoint = torch.load(args.resume)
         model.load_state_dict(checkpoint["model"])
         optimizer.load_state_dict(checkpoint["optimizer"])
+        scheduler.load_state_dict(checkpoint["scheduler"])
         done = checkpoint["step"]
     if args.loop == "accelerate":
         from accelerate import Accelerator
@@ -105,7 +106,7 @@ def with_own_loop(model):
         scheduler.step()
         if step % SAVE_STEPS == 0:
             state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
-            torch.save(state, out / "last.tmp")
+            torch.save(state | {"scheduler": scheduler.state_dict()}, out / "last.tmp")
             (out / "last.tmp").replace(out / "last.pt")
 
 
