@@ -67,7 +67,7 @@ def _choose_versions(readings: Sequence[Entry], node: str, place: int, places: s
     """Return the versions that the node's file may have, or none if the record does not tell.
 
     In one attempt, a node's first reading counts, since a worker may import a module long after an edit. A later
-    attempt has passed the comparison, so its reading replaces that: its set-up may have generated the file anew.
+    attempt has passed the comparison, so its reading replaces that: its set-up may have generated the file again.
     """
     by_node: dict[str, Entry] = {}
     for entry in readings:

@@ -207,7 +207,7 @@ class Edits:
         with Guard("the search for edited files", rank.warn):
             must_be_equal = self._compare()
             if self.changes is not None and self.changes.files:
-                # A faster rank may have begun, and have generated a file anew. It has then said so in the record.
+                # A faster rank may have begun, and have generated a file again. It has then said so in the record.
                 must_be_equal = self._compare()
         if self.changes is None or "code" in rank.settings.allow_changed:
             return

@@ -69,7 +69,7 @@ def is_network(folder: Path) -> bool:
 
 
 def identify_container(proc: Path = PROC) -> str:
-    """Return a digest of the container's root file system, which a replacement has anew. It is "" outside of one."""
+    """Return a digest of the container's root file system, which differs in a replacement. It is "" outside of one."""
     if not ends_with_container(Path("/"), proc):
         return ""
     mounts = (line.split() for line in read_or_empty(proc / "self/mountinfo").splitlines())
