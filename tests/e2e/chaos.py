@@ -180,7 +180,7 @@ class Chaos:
 
     def corrupt(self) -> str:
         """Flip a bit in the newest checkpoint and destroy the snapshots, so that an older checkpoint is needed."""
-        intact = sorted({one.parent for one in self.checkpoints.glob("step-*/manifest.json")} - self.corrupted)
+        intact = sorted({one.parent for one in self.checkpoints.glob("step-??????/manifest.json")} - self.corrupted)
         shards = sorted(intact[-1].glob("*.safetensors")) if len(intact) > 1 else []
         if not shards:  # zrun refuses to start if every checkpoint is damaged
             return self.kill_shim()

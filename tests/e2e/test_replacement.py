@@ -11,6 +11,8 @@ import pytest
 from tests.e2e.conftest import until
 from tests.support.e2e.containers import HOSTS, Site
 
+from zrun.formats.checkpoint.directory import parse_step
+
 pytestmark = pytest.mark.system("root", "unshare", "ip")
 on_file_server = pytest.mark.system("bindfs")
 
@@ -34,7 +36,8 @@ def only_run(site):
 
 
 def newest_checkpoint(directory):
-    return max((int(path.parent.name[5:]) for path in directory.glob("step-*/manifest.json")), default=0)
+    # A save's temporary folder has its manifest before it is renamed, and its name gives no step.
+    return max((parse_step(path.parent.name) or 0 for path in directory.glob("step-*/manifest.json")), default=0)
 
 
 def train_and_save(container, directory=None):

@@ -166,7 +166,8 @@ def _find_failed(run, least_step):
         done = run.job.zrun(*command[1].split())
         assert done.returncode == 0, done.stderr
         exported = _digests(torch.load(run.job.folder / done.stdout.split()[0]))
-    intact = {int(one.name[5:]) for one in run.job.run_dir.glob("checkpoints/step-*") if not verify(one).problems}
+    committed = run.job.run_dir.glob("checkpoints/step-??????")
+    intact = {int(one.name[5:]) for one in committed if not verify(one).problems}
     run.failures.append(Failure(attempt, least_step, intact, set(own_checkpoints(run.job.folder)), output, exported))
     return attempt
 
