@@ -39,6 +39,7 @@ def _own_registry(
     else:  # a folder would take longer to make than most of these tests take to run
         state = tmp_path_factory.getbasetemp() / f"xdg-state-{next(_registries)}"
     monkeypatch.setenv("XDG_STATE_HOME", str(state))
+    monkeypatch.setenv("ZRUN_START_SEED", "")  # seeding a script sets it, so have it removed after the test too
     for name in [n for n in os.environ if n.startswith("ZRUN_")]:
         monkeypatch.delenv(name)
 

@@ -59,6 +59,7 @@ def main() -> None:
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    torch.manual_seed(dist.get_rank())  # for dropout and the order of the data, so that two runs end alike
     log = print if dist.get_rank() == 0 else lambda _: None
 
     sequences = load_sequences(args)

@@ -23,7 +23,7 @@ def test_the_example_learns_and_survives_a_kill(make_job):
     script = ROOT / "examples" / "deepspeed-zero" / "train.py"
     losses = []
     for fault in ("", "kill:1:15"):
-        job = make_job(f"{script} --stage 3 --steps 60", fault=fault)
+        job = make_job(f"{script} --stage 3 --steps 60", fault=fault, extra="seed: 0\n")
         assert job.run() == 0, job.story()
         assert bool(job.verdict["incidents"]) == bool(fault)
         assert job.verdict["resume_risks"] == []

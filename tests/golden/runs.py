@@ -51,6 +51,7 @@ _RECORDS = (
     "launch-*",
     "seed.json",
     "set-ups/*",
+    "start-seed.json",
 )
 _TEXTS = ("**/*.json", "**/*.jsonl", "**/*.txt", "audit/result-*", "job.yaml")
 _NETWORKS = re.compile(r'"networks": \{[^}]*\}')

@@ -74,7 +74,8 @@ def test_each_field_reaches_the_launches_of_a_command_or_applies_to_the_command_
     """For a new field, decide which it is."""
     process = {"run", "workdir", "setup", "env", "python", "active_python", "launcher", "once_per_node", "torchrun"}
     nodes = {"nodes_min", "nodes_max", "nproc_per_node", "resources", "placement", "image", "slurm"}
-    assert set(JobSpec.__struct_fields__) - set(INHERITED_FIELDS) == process | nodes | {"name", "version", "plan"}
+    identity = {"name", "version", "plan", "has_own_seed"}
+    assert set(JobSpec.__struct_fields__) - set(INHERITED_FIELDS) == process | nodes | identity
 
 
 def test_a_tools_launches_get_its_labels_and_its_choice_of_torchrun():

@@ -5,7 +5,7 @@ import pytest
 from zrun.core.release import stamp, without_stamp
 from zrun.migrations.spec import upgrade_spec
 from zrun.spec.effects import limited_entries
-from zrun.spec.job import keep_milestones, spec_from_dict, spec_to_dict
+from zrun.spec.job import keep_milestones, keep_seeding, spec_from_dict, spec_to_dict
 from zrun.spec.load import load_job
 from zrun.spec.write import to_yaml
 
@@ -44,7 +44,7 @@ def test_a_run_of_an_earlier_release_keeps_its_milestones_in_any_resume(load):
 
     stored["checkpoint"]["keep"] = {"last": 3, "every_steps": 1000, "last_explicit": False}
     stored = upgrade_spec(without_stamp(stored))
-    resumed = keep_milestones(spec, stored)
+    resumed = keep_milestones(keep_seeding(spec, stored), stored)
     assert resumed == spec_from_dict(stored)
     assert not resumed.checkpoint.keep.has_default_every
     assert spec_to_dict(resumed) == stamp(stored)

@@ -76,7 +76,9 @@ def test_the_table_covers_every_attribute_of_the_job() -> None:
     def attributes(block: Block) -> set[str]:
         return {name for one in block.fields for name in one.attribute_names}
 
-    assert attributes(JOB) | {"allow_changed", "torchrun", "active_python"} == set(JobSpec.__struct_fields__)
+    assert attributes(JOB) | {"allow_changed", "torchrun", "active_python", "has_own_seed"} == set(
+        JobSpec.__struct_fields__
+    )
     for one in JOB.fields:
         if isinstance(one.kind, Block):
             by_block = {"watchdog": {"explicit_defaults"}, "restart": {"request_explicit", "requesting_budgets"}}

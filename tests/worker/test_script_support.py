@@ -64,6 +64,15 @@ def test_a_shell_line_that_imports_zrun_is_seeded_like_an_unedited_script(draws,
     assert first == draws()
 
 
+@pytest.mark.parametrize("source", ["from zrun.worker import Session", DYNAMIC])
+def test_new_runs_that_use_the_api_differ_and_their_ranks_build_the_same_model(draws, source):
+    first = draws(source, has_own_seed=True)
+    assert set(first).isdisjoint(draws(source, job="b", has_own_seed=True))
+    assert first == draws(source, attempt=2, has_own_seed=True)
+    second = draws(source, rank=1, has_own_seed=True)
+    assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]
+
+
 def test_the_ranks_of_a_shell_line_that_imports_zrun_build_the_same_model(draws):
     first, second = (draws("from zrun.worker import Session", rank=rank, is_shell_line=True) for rank in (0, 1))
     assert [one == other for one, other in zip(first, second, strict=True)] == [False, False, True]

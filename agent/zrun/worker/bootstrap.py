@@ -31,6 +31,7 @@ from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.worker import script_end
 from zrun.worker.command.host import Host
+from zrun.worker.command.launcher_hooks import script_start
 from zrun.worker.script import load_module, load_script
 from zrun.worker.spawned import admission
 from zrun.worker.startup import (
@@ -80,7 +81,7 @@ def main(arguments: list[str], hide_preloaded: Callable[[RankContext], bool] | N
         script = _load(arguments)
         own_modules.prefer_users_modules()
         if not rank.settings.observe:
-            seeds.seed_script(rank, arguments)
+            seeds.seed_script(rank, arguments, is_srun_task=_is_srun_task(rank))
         for start in hooks.start_callbacks:
             with Guard(f"{getattr(start, 'func', start).__module__} at the script's start", rank.warn):
                 start(arguments)
@@ -206,6 +207,11 @@ def _prepare_script(rank: RankContext, host: Host, arguments: list[str]) -> list
     guard = RestoreGuard("the arguments for a restart", rank.warn)
     guard.is_restoring = rank.attempt > 1
     return [*arguments, *reveal_words(guard.call(hooks.extra_arguments) or [], env.snapshot())]
+
+
+def _is_srun_task(rank: RankContext) -> bool:
+    guard = Guard("detection of srun's tasks", rank.warn)
+    return script_start.is_recorded() and bool(guard.call(script_start.is_one_of_srun_tasks))
 
 
 def _load(arguments: list[str]) -> Callable[[], None]:

@@ -111,6 +111,11 @@ class RunFolder:
         return self.root / "seed.json"
 
     @property
+    def start_seed_file(self) -> Path:
+        """The seed of the script's set-up, if it comes from a checkpoint or a Slurm step. The ranks write it."""
+        return self.root / "start-seed.json"
+
+    @property
     def events(self) -> Path:
         return self.root / "events.jsonl"
 

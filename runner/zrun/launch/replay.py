@@ -18,6 +18,7 @@ from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.index import DataFacts
+from zrun.formats.checkpoint import start_seed
 from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, spec_from_dict
 
@@ -36,6 +37,7 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
     left_out = sorted({*facts.skip, *skip})
     # For a stream, `ended` has the length of each finished epoch.
     request = {"batch": batch, "ended": facts.ended, "debug": debug, "seed": read_json(run.seed_file).get("seed", 0)}
+    request["start_seed"] = start_seed.read(run)
     command = [python_of(spec), "-m", "zrun.worker", *spec.worker_arguments]
     try:
         process = subprocess.run(
@@ -60,6 +62,7 @@ def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str
     variables = shell_variables | job_variables
     settings = RankSettings(seed=spec.seed, rng=spec.rng, resume="never", save_initial=False, quarantined=left_out)
     settings = replace(settings, disable_hooks=spec.disable_hooks, is_shell_line=spec.is_shell_line)
+    settings = replace(settings, seed_explicit=spec.seed_explicit, has_own_seed=spec.has_own_seed)
     return variables | {
         "PYTHONPATH": ":".join(path for path in (variables.get("PYTHONPATH", ""), str(RANK_PATH)) if path),
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK"), "0"),

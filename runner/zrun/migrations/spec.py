@@ -38,7 +38,7 @@ def upgrade_spec(stored: dict[str, Any]) -> dict[str, Any]:
     """
     if not stored or is_stamped(stored):
         return stored
-    return _with_defaults(upgrade_posted_spec(stored), _DEFAULTS_OF_0_10)
+    return _with_defaults(upgrade_posted_spec(stored), _DEFAULTS_OF_0_10) | {"has_own_seed": False}
 
 
 def upgrade_posted_spec(fields: dict[str, Any]) -> dict[str, Any]:

@@ -586,9 +586,8 @@ JOB: Final = Block(
             "seed",
             with_explicit_flag(number("a whole number, 0 or more"), 0),
             "The seed for Python, NumPy, torch and the order of the samples, which the ranks get as ZRUN_SEED. Python "
-            "and NumPy get a different seed on each rank. Without this field, a script that uses zrun's API gets 0, "
-            "unless a shell script starts it. Any other script gets a seed for each job and rank. A Session then "
-            "follows the script's own seed, if it sets one.",
+            "and NumPy get a different seed on each rank. Without this field, ZRUN_SEED is 0, and each new run gets "
+            "[a seed of its own](changes.md#seeds). A Session then follows the script's own seed, if it sets one.",
             ("seed", "seed_explicit"),
         ),
         Field(

@@ -323,7 +323,7 @@ class Torchrun(_Data, frozen=True):
     is_task: bool = False
     """Without zrun, srun would have started the script itself."""
     is_shell_line: bool = False
-    """The job is one line of a shell script, and so gets a seed of its own."""
+    """The job is one line of a shell script, and so gets a seed of its own even without `has_own_seed`."""
 
 
 class JobSpec(_Data, frozen=True):
@@ -368,6 +368,8 @@ class JobSpec(_Data, frozen=True):
     """From `--allow-changed KEY`."""
     seed_explicit: bool = False
     """The job sets `seed`, so scripts that do not use zrun's API are seeded too."""
+    has_own_seed: bool = True
+    """False for a run that 0.10.0 or an earlier release has begun, in which a script that imports zrun gets 0."""
     rng_explicit: bool = False
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = "off"
     observe: bool = False
@@ -485,4 +487,5 @@ def keep_seeding(spec: JobSpec, stored: dict[str, Any]) -> JobSpec:
     if spec.torchrun is not None and (stored_launch := stored.get("torchrun")):
         torchrun = msgspec.structs.replace(spec.torchrun, is_shell_line=stored_launch["is_shell_line"])
         spec = msgspec.structs.replace(spec, torchrun=torchrun)
+    spec = msgspec.structs.replace(spec, has_own_seed=stored.get("has_own_seed", spec.has_own_seed))
     return msgspec.structs.replace(spec, seed_explicit=True) if stored.get("seed_explicit") else spec

@@ -306,7 +306,9 @@ def test_resume_allows_a_changed_key_and_says_so_in_the_job(make_run: MakeRun, s
     assert main(["resume", "gpt2", "--allow-changed", "lr", "--allow-changed", "data"]) == 0
     spec = lookup.read_json(folder.spec_json)
     data = Data(max_quarantined=10)  # the stored spec has no stamp, so it keeps the default of earlier releases
-    assert spec == spec_to_dict(JobSpec("gpt2", ["train.py"], allow_changed=["lr", "data"], data=data))
+    assert spec == spec_to_dict(
+        JobSpec("gpt2", ["train.py"], allow_changed=["lr", "data"], data=data, has_own_seed=False)
+    )
     request = lookup.read_json(folder.resume_request)
     assert spec_to_dict(spec_from_dict(request.pop("spec"))) == spec
     assert request == stamp({"relaunched": True} if state == "RUNNING" else {})

@@ -11,12 +11,14 @@ import torch
 
 from zrun.core.hooks import patches
 from zrun.core.ipc.settings import RankSettings
+from zrun.formats.checkpoint import start_seed
 from zrun.state.components.merged_values import merge
 from zrun.state.session import generators as generators_module
 from zrun.state.session.epoch_seeding import EpochSeeding
 from zrun.state.session.generators import Generators
 from zrun.state.session.run_seed import RunSeed
 from zrun.state.tensors.rank_values import shared_values, values_of_rank
+from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.mesh import DataParallel
 from zrun.worker.startup import seeds
@@ -247,20 +249,23 @@ def test_each_rank_repeats_its_own_draws_and_after_a_resize_only_rank_0(size, re
         (lambda _: torch.manual_seed(4), RankSettings(), 0),
         (unseeded, RankSettings(seed_explicit=True), 0),
         (unseeded, RankSettings(seed=4), 0),
-        (unseeded, RankSettings(is_shell_line=True), 0),
+        (unseeded, RankSettings(has_own_seed=True), 1),
+        (unseeded, RankSettings(has_own_seed=True, is_shell_line=True), 1),
     ],
 )
 def test_the_default_seed_is_mentioned_only_if_it_is_in_effect(set_up, settings, lines):
     def set_up_and_mention(rank):
         set_up(rank)
         said.clear()
-        RunSeed(world.context).mention_default(None)
+        run_seed = RunSeed(world.context)
+        run_seed.choose(Consensus(0, 1), None)
+        run_seed.mention_default(None)
 
     said = []
     world = World(1, set_up_and_mention, settings=settings)
     with patch.object(seeds, "imports_zrun", return_value=True), patch.object(RankContext, "say", said.append):
         world.draws()
-    assert ["--set seed=N" in line for line in said] == [True] * lines
+    assert [f"`--set seed={start_seed.current()}`" in line for line in said] == [True] * lines
 
 
 class DeviceGenerator:

@@ -138,10 +138,14 @@ def test_a_run_keeps_a_seed_from_the_clock(run, tmp_path, save, rng):
     assert json.loads((tmp_path / "seed.json").read_text()) == stamp({"seed": 1})
 
 
-def test_an_unseeded_script_gets_0_without_the_launcher_too():
-    script = "import torch; from zrun.worker import Session\nwith Session() as run: [*run.steps(1)]; print(torch.initial_seed())"
+def test_an_unseeded_script_gets_its_own_seed_without_the_launcher_too():
+    script = (
+        "import torch; from zrun.worker import Session\nseed = torch.initial_seed()\n"
+        "with Session() as run: [*run.steps(1)]; print(seed, torch.initial_seed())"
+    )
     printed = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
-    assert int(printed.split()[-1]) == derive_seeds(0, 0, 1).torch
+    from_entropy, of_step = map(int, printed.split()[-2:])
+    assert of_step == derive_seeds(from_entropy % 2**31, 0, 1).torch
 
 
 def test_a_run_of_an_earlier_release_keeps_its_seed(run, tmp_path):

@@ -20,6 +20,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         seed=spec.seed,
         rng=spec.chosen_rng,
         is_shell_line=spec.is_shell_line,
+        has_own_seed=spec.has_own_seed,
         save_every_steps=checkpoint.every_steps,
         save_every_s=checkpoint.every_s,
         save_every_epochs=checkpoint.every_epochs,

@@ -30,6 +30,8 @@ class Progress:
     """
     rng: str | None = None
     """In a restored progress, the `rng` with which a Session has saved it."""
+    start_seed: int | None = None
+    """In a restored progress, the seed that zrun had given the script before its first line. None up to 0.10.0."""
 
 
 @dataclass(frozen=True, slots=True)

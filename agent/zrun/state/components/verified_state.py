@@ -9,6 +9,7 @@ import torch
 
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.errors import CheckpointError, message_of
+from zrun.formats.checkpoint import start_seed
 from zrun.state.components.progress import SESSION_KEY, Progress
 from zrun.state.components.replicas import Comparison, Replicas
 from zrun.state.components.train_state import TrainState
@@ -58,6 +59,7 @@ def capture(
     try:
         shards, values = train_state.flatten()
         values["progress"] = encode_progress(progress, train_state.model_device())
+        start_seed.add_to(values)
         if progress.session:
             values[SESSION_KEY] = encode(progress.session, SESSION_KEY)
     except ResumeRiskError:

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.strings.formatting import format_list
+from zrun.formats.checkpoint import start_seed
 from zrun.formats.checkpoint.manifest import (
     Manifest,
     without_rank,
@@ -112,6 +113,7 @@ def read_progress(manifest: Manifest, source: CheckpointReader) -> Progress:
         strategy=manifest.strategy,
         session=decode(source.values.get(SESSION_KEY, {}), source.read_whole_tensor),
         rng=manifest.fingerprint.get("rng"),
+        start_seed=start_seed.find_in(manifest.values),
     )
 
 

@@ -10,10 +10,12 @@ from typing import Final
 import torch
 
 from zrun.core import env
+from zrun.core.errors import UnreadableError
 from zrun.core.host import atomic_files
 from zrun.core.lenient_json import read_json
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint import start_seed
 from zrun.state.components.imported import IMPORTED
 from zrun.state.components.progress import Progress
 from zrun.watch.rank.consensus import Consensus
@@ -42,18 +44,43 @@ class RunSeed:
         """Choose the seed, given the state that the run is about to restore. Collective."""
         if not self._context.settings.seed:
             self.of_script = ranks.broadcast_from_rank_zero(self._choose_and_store(saved) if ranks.rank == 0 else None)
+            if self._context.settings.has_own_seed and saved is not None:
+                self._require_saved_start(ranks, saved.start_seed)
+
+    def _require_saved_start(self, ranks: Consensus, saved_seed: int | None) -> None:
+        """End the attempt if the script has not begun with the seed of the saved state. Collective.
+
+        That happens if a rank could not read the checkpoint before the script. The next attempt finds the seed in the
+        run's directory, so this cannot repeat.
+        """
+        seed = start_seed.current()
+        is_recorded = False
+        if seed is not None and saved_seed is not None and seed != saved_seed:
+            try:
+                start_seed.write(RunFolder(Path(env.get(env.RUN_DIR))), saved_seed)
+                is_recorded = True
+            except OSError as error:
+                self._context.warn(
+                    f"the script has begun with seed {seed}, but the saved state with {saved_seed}, so a random split "
+                    f"may differ; that seed cannot be recorded for a restart: {error}"
+                )
+        if ranks.on_any_rank(is_recorded):
+            raise UnreadableError(
+                "the seed of the saved state was not known when the script began, so a random split may differ",
+                hint="nothing is lost; the next attempt begins with that seed",
+            )
 
     def mention_default(self, saved: Progress | None) -> None:
-        """Say, as a new run begins, if neither the job nor the script has replaced the launcher's seed of 0."""
+        """Show the seed of a new run, if neither the job nor the script has chosen it."""
         context = self._context
-        if context.attempt > 1 or (saved is not None and saved.strategy != IMPORTED):
+        job_sets_seed = context.settings.seed or context.settings.seed_explicit
+        if context.attempt > 1 or job_sets_seed or (saved is not None and saved.strategy != IMPORTED):
             return
         set_up = context.part(SetUpSeeds)
-        has_default = set_up.seeds.get("torch") == 0 and set_up.has_torch_seed(torch.default_generator)
-        if has_default and not context.settings.seed_explicit:
+        if set_up.seeds.get("torch") == start_seed.current() and set_up.has_torch_seed(torch.default_generator):
             context.say(
-                "the script has not seeded torch, so every run of it gets seed 0 and the same random numbers; "
-                "for independent runs, give each its own `--set seed=N`"
+                f"the script has not seeded torch, so this run has seed {self.value}; "
+                f"`--set seed={self.value}` gives another run the same random numbers"
             )
 
     def loop_ended(self) -> None:
@@ -80,11 +107,11 @@ class RunSeed:
         return int(seed)
 
     def _read_script_seed(self) -> int:
-        """Return 0 for an unseeded script, so that it trains alike with and without the launcher."""
+        """In an unseeded script, that is the start seed, or without the launcher torch's random one."""
         seed = torch.initial_seed()
         if seed == self._left_behind:
             return self.of_script
-        return 0 if has_seed_from_entropy(self._context) else seed % _SEED_LIMIT
+        return seed % _SEED_LIMIT
 
 
 def has_seed_from_entropy(context: RankContext) -> bool:

@@ -1,21 +1,18 @@
 """Seeds the generators of Python, NumPy and torch, each as soon as it is imported. A script's own seeding wins.
 
+seed_choice.py chooses the run's *start seed*. It differs between runs, but the attempts of one run draw the same
+numbers, so a random data split survives a restart. resume_seeds.py keeps a resumed training from drawing them again.
+
 There are two modes:
 
-- If the job sets `seed`, or the script uses zrun's API, all numbers follow from the configured seed. torch's are equal
-  on all ranks, so that they build the same model.
-- Otherwise the seed comes from the job's id and the rank. As under torchrun, ranks and jobs then draw different
-  numbers. But the attempts of one job draw the same, so a random data split survives a restart.
-  resume_seeds.py keeps a resumed training from drawing them again.
+- If the job sets `seed`, or the script uses zrun's API, torch's numbers are equal on all ranks, so that they build the
+  same model.
+- Otherwise the rank is added to the seed. As under torchrun, the ranks then draw different numbers.
 
-A line of a shell script gets the seed from its job's id even if it imports zrun, since it may only borrow a function
-from the training script. The ranks of such a line still share torch's seed.
-
-A task of srun that has joined in place was seeded as rank 0 of its own job. So its later attempts are too, and the
-configured seed gives it numbers of its own only from its first process group on.
+A task of srun that has joined in place was seeded as rank 0 of its own job. So its later attempts are too, and a
+shared seed gives it numbers of its own only from its first process group on.
 """
 
-import hashlib
 import random
 import sys
 from collections.abc import Callable
@@ -35,6 +32,7 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.worker.startup.script_imports import imports_zrun
+from zrun.worker.startup.seed_choice import SeedChoice
 
 _BEFORE_ANY_STEP: Final = -1
 """The step number from which the seeds of the set-up are derived."""
@@ -46,28 +44,26 @@ _STATE_READERS: Final[dict[str, Callable[[Any], object]]] = {
 }
 """For each generator's module, the function that reads its state."""
 _on_api_use: list[Callable[[], object]] = []
-"""Holds the function that switches to the configured seed, as long as the seed from the job's id is in use."""
+"""Holds the function that switches to the first mode, as long as the second is in use."""
 _on_first_group: list[Callable[[], object]] = []
 
 
-def seed_script(rank: RankContext, arguments: list[str]) -> None:
+def seed_script(rank: RankContext, arguments: list[str], *, is_srun_task: bool = False) -> None:
     """Seed for the script or `-m` module in `arguments`. Call once sys.path is the script's."""
-    configured_seed = int(env.get(env.SEED) or rank.settings.seed)
     guard = Guard("detection of zrun imports", rank.warn)
-    job_sets_seed = bool(configured_seed or rank.settings.seed_explicit)
     own_job = _read_own_job(rank)
     job = own_job or env.get(env.JOB)
     number = 0 if own_job else rank.rank
-    api_seed = _seed_from_job_id(job) if rank.settings.is_shell_line and not job_sets_seed else configured_seed
-    if job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
-        seeder = _Seeder(rank, number, api_seed, is_for_api=True)
+    choice = SeedChoice(rank, arguments, own_job, is_srun_task=is_srun_task)
+    if choice.job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
+        seeder = _Seeder(rank, number, choice.choose(is_for_api=True), is_for_api=True)
     else:
-        seeder = _Seeder(rank, number, _seed_from_job_id(job) + number, is_for_api=False)
+        seeder = _Seeder(rank, number, choice.choose(is_for_api=False) + number, is_for_api=False)
         # `imports_zrun` only scans source files, so code that is loaded dynamically may still use the API.
-        _on_api_use[:] = [partial(seeder.switch, api_seed)]
+        _on_api_use[:] = [lambda: seeder.switch(choice.choose(is_for_api=True))]
 
     _on_first_group[:] = [seeder.follow_rank]
-    rank.join_listeners += [pass_first_group, partial(_write_own_job, rank, job)]
+    rank.join_listeners += [pass_first_group, partial(_write_own_job, rank, job), choice.join]
 
     seeder.seed("random", random)
     for name in ("numpy.random", "torch"):
@@ -101,14 +97,8 @@ def pass_first_group() -> None:
         _on_first_group.pop()()
 
 
-def _seed_from_job_id(job: str) -> int:
-    """Return a hash of 31 bits. Scripts pass `torch.initial_seed()` to NumPy, which rejects 2**32 and more."""
-    job = "" if env.get(env.DRILL) else job  # `zrun drill` compares two jobs, so they share a seed
-    return int.from_bytes(hashlib.blake2b(job.encode(), digest_size=4).digest(), "little") >> 1
-
-
 def api_used() -> None:
-    """Switch to the configured seed, unless it is in use already. zrun's API calls this."""
+    """Switch to the seed that all ranks share, unless it is in use already. zrun's API calls this."""
     while _on_api_use:
         _on_api_use.pop()()
 

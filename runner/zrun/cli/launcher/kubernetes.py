@@ -41,7 +41,7 @@ from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor.main import zrun
 from zrun.migrations.spec import read_stored_spec
-from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, spec_to_dict
+from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, keep_seeding, spec_to_dict
 from zrun.spec.write import to_yaml
 
 POLL_S: Final = 1.0
@@ -244,7 +244,7 @@ class Submitter:
     def _resume(self, run: RunFolder) -> None:
         check_checkpoints(self.spec.checkpoint, self.spec.name, run.job, fresh=self.fresh)
         stored_spec = read_stored_spec(run)
-        resumed = keep_data_limit(keep_milestones(self.spec, stored_spec), stored_spec)
+        resumed = keep_data_limit(keep_milestones(keep_seeding(self.spec, stored_spec), stored_spec), stored_spec)
         spec = spec_to_dict(resumed)
         options = {"spec": spec, "unasked": True}
         self.client.send_command(run.job, "resume", {"options": options, "secrets": self._secrets()})

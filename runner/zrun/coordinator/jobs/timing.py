@@ -37,6 +37,7 @@ _IGNORED_FIELDS: Final = {
     "notify",
     "labels",
     "allow_changed",
+    "has_own_seed",
     "max_duration_s",
     "stop_grace_s",
     "preempt",

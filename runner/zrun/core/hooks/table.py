@@ -1504,7 +1504,7 @@ _ON_REQUEST: Final = (
         "script-seed",
         modules=("torch",),
         installer=None,
-        without="a `Session` takes a script that gives torch the job's own seed, 0 by default, for an unseeded one",
+        without="a `Session` takes a script that gives torch the run's own seed for an unseeded one",
         hooks=(Hook("cuda.manual_seed_all", "Notes that the script has called `torch.manual_seed`"),),
         layer=Layer.STATE,
     ),

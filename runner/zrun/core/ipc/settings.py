@@ -78,7 +78,9 @@ class RankSettings:
     secrets: list[str] = field(default_factory=list)
     """The names of the variables whose values must not be stored."""
     is_shell_line: bool = False
-    """The job is one line of a shell script, so its seed comes from its id even if the script imports zrun."""
+    """The job is one line of a shell script, which had a seed of its own even before `has_own_seed`."""
+    has_own_seed: bool = False
+    """Otherwise a script that imports zrun gets 0, as in a run that 0.10.0 or an earlier release has begun."""
     has_outside_ranks: bool = False
     """An earlier attempt's process group had ranks that belong to no node of this job."""
     requested_attempt: int = 0

@@ -33,7 +33,7 @@ from zrun.launch.start.embedded import announce_choice, create_run, reject_other
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.render import slurm, slurm_flags
 from zrun.render.target import RenderRequest
-from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, spec_from_dict, spec_to_dict
+from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, keep_seeding, spec_from_dict, spec_to_dict
 from zrun.spec.write import to_yaml
 
 
@@ -145,7 +145,8 @@ def _announce_submitted(job_file: JobFile, choice: RunChoice) -> RunFolder:
 
     submission = slurm_record.read_submission(folder)
     stored_spec = submission["spec"] if submission else {}
-    current_spec = spec_to_dict(keep_data_limit(keep_milestones(job_file.spec, stored_spec), stored_spec))
+    kept = keep_milestones(keep_seeding(job_file.spec, stored_spec), stored_spec)
+    current_spec = spec_to_dict(keep_data_limit(kept, stored_spec))
     # The round trip fills in the defaults of any fields that the stored spec lacks.
     submitted_spec = spec_to_dict(spec_from_dict(submission["spec"])) if submission else current_spec
     if changed := [field for field in current_spec if current_spec[field] != submitted_spec[field]]:

@@ -1,0 +1,181 @@
+"""Chooses the start seed, which seeds.py gives a script before its first line. All ranks must choose the same.
+
+The first of these applies:
+
+1. The job's `seed`, unless that is 0.
+2. The seed in the run's directory.
+3. The seed of the checkpoint that the run continues.
+4. 0, if the job sets that.
+5. For srun's tasks, which begin as separate jobs, a seed that follows from their step.
+6. A seed that follows from the job's id.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from zrun.core import env
+from zrun.core.errors import CheckpointError
+from zrun.core.guard import Guard
+from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.lenient_json import parse_object
+from zrun.core.run_dir import RunFolder
+from zrun.formats.checkpoint import start_seed
+from zrun.watch.rank.context import RankContext
+from zrun.worker.startup.script_imports import read_sources, used_names
+
+if TYPE_CHECKING:
+    from zrun.formats.checkpoint.manifest import Manifest
+
+_MAY_FORM_GROUP: Final = (
+    "torch.distributed",
+    "torch.nn.parallel",
+    "accelerate",
+    "deepspeed",
+    "lightning",
+    "pytorch_lightning",
+    "transformers",
+)
+"""Tasks whose script uses none of these are taken for separate trainings, such as the members of an ensemble."""
+
+
+class SeedChoice:
+    """`own_job` is the job in which a task of srun has begun, if it has since joined the others in place."""
+
+    def __init__(
+        self, rank: RankContext, arguments: list[str], own_job: str = "", *, is_srun_task: bool = False
+    ) -> None:
+        self._rank = rank
+        self._arguments = arguments
+        self._is_srun_task = is_srun_task
+        self._has_joined = bool(own_job)
+        self._own_seed = start_seed.derive(own_job or env.get(env.JOB))
+        self._configured_seed = int(env.get(env.SEED) or rank.settings.seed)
+        self.job_sets_seed = bool(self._configured_seed or rank.settings.seed_explicit)
+        self._seed = 0
+
+    def choose(self, *, is_for_api: bool) -> int:
+        """Return the seed, and record it for the saves and for later attempts. Raises UnreadableError."""
+        settings = self._rank.settings
+        if self._configured_seed:
+            self._seed = self._configured_seed
+        elif not settings.has_own_seed:
+            is_zero = self.job_sets_seed or (is_for_api and not settings.is_shell_line)
+            self._seed = 0 if is_zero else self._own_seed
+        elif (stored := self._read_stored(is_for_api=is_for_api)) is not None:
+            self._seed = stored
+        else:
+            self._seed = self._find_seed(is_for_api=is_for_api)
+            if env.of_rank("LOCAL_RANK", "0") == "0":
+                self._store()
+        self._publish()
+        return self._seed
+
+    def join(self) -> None:
+        """Call once this task of srun has moved to the joined job, which has another directory."""
+        self._has_joined = True
+        self._publish()
+        if self._rank.settings.has_own_seed:
+            self._store()
+
+    def _publish(self) -> None:
+        if self._has_joined and self._seed == self._own_seed:
+            env.drop(env.START_SEED)  # each task has another one, which a save cannot pass on
+        else:
+            env.put(env.START_SEED, str(self._seed))
+
+    def _store(self) -> None:
+        """Keep a seed whose source, such as a Slurm step or another run's checkpoint, may be gone at a restart."""
+        default = self._configured_seed if self.job_sets_seed else self._own_seed
+        if self._seed != default and (run_dir := env.get(env.RUN_DIR)):
+            try:
+                start_seed.write(RunFolder(Path(run_dir)), self._seed)
+            except OSError as error:  # not fatal: each save has the seed too
+                self._rank.warn(f"cannot record the run's seed: {error}")
+
+    def _may_inherit(self, *, is_for_api: bool) -> bool:
+        """Whether the run may have another seed than that of its id. Most unedited scripts need not look."""
+        return is_for_api or self._rank.settings.resume not in {"auto", "never"}
+
+    def _read_stored(self, *, is_for_api: bool) -> int | None:
+        if request := env.get(env.REPLAY):
+            return parse_object(request).get("start_seed")
+        run_dir = env.get(env.RUN_DIR)
+        if not (run_dir and self._may_inherit(is_for_api=is_for_api)):
+            return None
+        return start_seed.read(RunFolder(Path(run_dir)))
+
+    def _find_seed(self, *, is_for_api: bool) -> int:
+        guard = Guard("the choice of the run's seed", self._rank.warn)
+        if self._may_inherit(is_for_api=is_for_api) and not self._has_joined:
+            with guard:
+                if (manifest := next(_continued_checkpoints(self._rank.settings.resume), None)) is not None:
+                    return self._seed_of(manifest, is_for_api=is_for_api)
+        if self.job_sets_seed:
+            return 0
+        if is_for_api and not self._has_joined and (step := guard.call(self._name_srun_step)):
+            return start_seed.derive(step)
+        return self._own_seed
+
+    def _seed_of(self, manifest: "Manifest", *, is_for_api: bool) -> int:
+        """Return the start seed of a checkpoint's run. Up to 0.10.0, that has to be inferred."""
+        if (seed := start_seed.find_in(manifest.values)) is not None:
+            return seed
+        if manifest.fingerprint["seed"] or self.job_sets_seed:
+            return int(manifest.fingerprint["seed"])
+
+        # A script that imports zrun got 0, unless it was a line of a shell script. A Session has recorded torch's seed,
+        # which tells the two apart unless it is the script's own. The run is then taken to be started like this one.
+        seed_of_job = start_seed.derive(manifest.job)
+        torch_seed = manifest.values.get("session/record", {}).get("seed", 0)
+        may_be_line = bool(torch_seed) or manifest.job == env.get(env.JOB)
+        was_line = torch_seed == seed_of_job or (may_be_line and self._rank.settings.is_shell_line)
+        return seed_of_job if was_line or not is_for_api else 0
+
+    def _name_srun_step(self) -> str:
+        """Return a text that is equal in all of srun's tasks that may join this one, or "" if there are none."""
+        if self._rank.world_size > 1 or not self._is_srun_task:
+            return ""
+        names = (name for source in read_sources(self._arguments, sys.path) for name in used_names(source))
+        if not any(name.startswith(_MAY_FORM_GROUP) for name in names):
+            return ""
+
+        line = 0
+        if outer_folder := env.get(env.OUTER_COMMAND_DIR):  # each training of a shell script gets another seed
+            shell = CommandFolder(Path(outer_folder))
+            line = len(shell.notes("launches")) - len(shell.notes("withdrawn"))
+        return f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}.{env.get('SLURM_RESTART_COUNT', '0')}.{line}"
+
+
+def _continued_checkpoints(resume: str) -> Iterator["Manifest"]:
+    """Yield the run's own checkpoints, and then those from which it starts, each newest first.
+
+    A place that cannot be read is passed over, since the script may have yet to mount it, or to set its credentials.
+    A Session checks the seed when it restores a state.
+    """
+    if resume == "never":
+        return
+    if directory := env.get(env.CHECKPOINT_DIR):
+        yield from (manifest for manifest in _read_manifests(directory) if manifest.job == env.get(env.JOB))
+    if resume != "auto":
+        yield from _read_manifests(resume)
+
+
+def _read_manifests(location: str) -> list["Manifest"]:
+    """Read a checkpoint, or a folder of them. An imported checkpoint has no seed, and is left out."""
+    # Only now: most ranks never get here, and all should start quickly.
+    from zrun.core.storage.factory import get_storage
+    from zrun.core.storage.path import parse_location
+    from zrun.formats.checkpoint.directory import scan
+    from zrun.formats.checkpoint.manifest import MANIFEST, read_outline
+
+    place = parse_location(location)
+    manifests: list[Manifest | None] = []
+    with suppress(OSError, CheckpointError, UnicodeDecodeError):
+        if get_storage(place).exists(place / MANIFEST):
+            manifests = [read_outline(place, tensors=False)]
+        else:
+            manifests = [save.manifest for save in scan(place, tensors=False) if save.state == "complete"]
+    return [manifest for manifest in manifests if manifest is not None and "seed" in manifest.fingerprint]

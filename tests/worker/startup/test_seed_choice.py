@@ -1,0 +1,189 @@
+"""Which seed a script gets before its first line: a new run's own, or that of the checkpoint that it continues."""
+
+import json
+import os
+from unittest.mock import MagicMock, patch
+
+import pytest
+
+from zrun.core import env
+from zrun.core.errors import UnreadableError
+from zrun.core.ipc.command_folder import CommandFolder
+from zrun.core.ipc.settings import RankSettings
+from zrun.core.release import stamp
+from zrun.formats.checkpoint import start_seed
+from zrun.formats.checkpoint.manifest import Manifest
+from zrun.state.components.progress import Progress
+from zrun.state.session.run_seed import RunSeed
+from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
+from zrun.worker.startup.seed_choice import SeedChoice
+
+DISTRIBUTED = "import torch.distributed as dist"
+
+
+@pytest.fixture(autouse=True)
+def own_environment():
+    with patch.dict(os.environ):
+        os.environ.pop("SLURM_STEP_ID", None)
+        yield
+
+
+@pytest.fixture
+def begin(tmp_path):
+    def begin(job, *, source="", rank=0, world_size=1, own_job="", **settings):
+        (tmp_path / job).mkdir(exist_ok=True)
+        (tmp_path / "train.py").write_text(source)
+        os.environ[env.JOB] = job
+        os.environ[env.RUN_DIR] = str(tmp_path / job)
+        os.environ[env.CHECKPOINT_DIR] = str(tmp_path / "checkpoints")
+        context = RankContext(rank, world_size, 1, RankSettings(**{"has_own_seed": True} | settings))
+        context.warn = pytest.fail
+        return SeedChoice(context, [str(tmp_path / "train.py")], own_job, is_srun_task="SLURM_STEP_ID" in os.environ)
+
+    return begin
+
+
+@pytest.fixture
+def seed(begin):
+    return lambda job, is_for_api=True, **options: begin(job, **options).choose(is_for_api=is_for_api)
+
+
+def save(directory, job, values=None, *, fingerprint=None):
+    """Write a checkpoint with these values, or else with the start seed that was chosen last."""
+    if values is None:
+        start_seed.add_to(values := {})
+    folder = directory / "step-000010"
+    folder.mkdir(parents=True)
+    fingerprint = {"seed": 0} if fingerprint is None else fingerprint
+    manifest = Manifest(job, "toy", 1, 10, None, 1, "ddp", "", [], {}, values, fingerprint=fingerprint)
+    (folder / "manifest.json").write_text(manifest.to_json())
+    return folder
+
+
+def test_runs_differ_and_their_ranks_agree(seed):
+    assert len({0, seed("a"), seed("b")}) == 3
+    assert seed("a", rank=1, world_size=2) == seed("a")
+
+
+def test_the_jobs_seed_and_that_of_an_earlier_release_stay(seed):
+    assert (seed("a", seed=7), seed("a", seed_explicit=True), seed("a", has_own_seed=False)) == (7, 0, 0)
+    assert seed("a", has_own_seed=False, is_shell_line=True) == seed("a")
+
+
+def test_the_two_runs_of_a_drill_agree(seed):
+    os.environ[env.DRILL] = "{}"
+    assert seed("a") == seed("b")
+
+
+@pytest.mark.parametrize("is_for_api", [True, False], ids=["session", "captured"])
+@pytest.mark.parametrize("place", ["parent", "parent/step-000010", "best"])
+def test_a_branch_takes_its_parents_seed_and_keeps_it(seed, tmp_path, place, is_for_api):
+    expected = seed("a", is_for_api)
+    folder = save(tmp_path / "parent", "a")
+    if place == "best":
+        folder = folder.rename(tmp_path / place)
+    resume = str(tmp_path / place)
+    assert seed("b", is_for_api, resume=resume) == expected
+
+    (folder / "manifest.json").unlink()
+    assert seed("b", is_for_api, resume=resume) == expected
+    assert seed("c", is_for_api, resume=resume) != expected
+
+
+@pytest.mark.parametrize("settings", [{}, {"seed_explicit": True}])
+def test_a_run_without_its_directory_takes_the_seed_of_its_checkpoint(seed, tmp_path, settings):
+    expected = seed("parent")
+    save(tmp_path / "checkpoints", "a")
+    assert seed("a", **settings) == expected
+
+
+def test_a_fresh_run_and_an_import_take_no_seed(seed, tmp_path):
+    expected = seed("b")
+    seed("a")
+    save(tmp_path / "checkpoints", "a")
+    assert seed("b", fresh=True) == expected
+    assert seed("b", resume=str(save(tmp_path / "imported", "import", {}, fingerprint={}))) == expected
+
+
+@pytest.mark.parametrize(
+    ("torch_seed", "is_shell_line", "expected"),
+    [
+        (0, False, 0),
+        (0, True, 0),
+        (42, False, 0),
+        (42, True, start_seed.derive("old")),
+        (start_seed.derive("old"), False, start_seed.derive("old")),
+    ],
+)
+def test_a_checkpoint_of_0_10_gives_the_seed_that_its_run_had(seed, tmp_path, torch_seed, is_shell_line, expected):
+    folder = save(tmp_path / "parent", "old", {"session/record": {"seed": torch_seed}})
+    assert seed("new", resume=str(folder), is_shell_line=is_shell_line) == expected
+
+
+def test_a_replay_gets_the_seed_of_its_run(seed):
+    own_seed = seed("a")
+    for stored, expected in ((None, own_seed), (5, 5)):
+        os.environ[env.REPLAY] = json.dumps({"start_seed": stored})
+        assert seed("a", resume="never") == expected
+
+
+@pytest.fixture
+def srun():
+    os.environ.update(SLURM_JOB_ID="7", SLURM_STEP_ID="0")
+
+
+@pytest.mark.usefixtures("srun")
+def test_the_tasks_of_a_step_agree_unless_they_train_apart(seed):
+    assert seed("a") != seed("b")
+    first = seed("c", source=DISTRIBUTED)
+    assert seed("d", source=DISTRIBUTED) == first
+    os.environ["SLURM_STEP_ID"] = "1"
+    assert seed("e", source=DISTRIBUTED) != first
+    assert seed("c", source=DISTRIBUTED) == first
+
+
+@pytest.mark.usefixtures("srun")
+def test_each_training_of_the_tasks_shell_script_gets_another_seed(seed, tmp_path):
+    os.environ[env.OUTER_COMMAND_DIR] = str(tmp_path)
+    shell = CommandFolder(tmp_path)
+    shell.note("launches")
+    first = seed("a", source=DISTRIBUTED)
+    shell.note("withdrawn")  # on another task, that line has only prepared the data
+    shell.note("launches")
+    assert seed("b", source=DISTRIBUTED) == first
+    shell.note("launches")
+    assert seed("c", source=DISTRIBUTED) != first
+
+
+@pytest.mark.usefixtures("srun")
+@pytest.mark.parametrize("is_for_api", [True, False])
+def test_a_task_keeps_its_seed_in_the_joined_job(begin, seed, tmp_path, is_for_api):
+    task = begin("task", source=DISTRIBUTED)
+    expected = task.choose(is_for_api=is_for_api)
+    begin("joined")
+    task.join()
+    assert start_seed.current() == (expected if is_for_api else None)
+
+    os.environ["SLURM_JOB_ID"] = "8"
+    assert seed("joined", is_for_api, source=DISTRIBUTED, own_job="task", world_size=2) == expected
+
+
+def test_a_session_ends_an_attempt_that_has_missed_the_saved_seed_but_not_the_next(seed, tmp_path):
+    def restore():
+        context = MagicMock(settings=RankSettings(has_own_seed=True))
+        RunSeed(context).choose(Consensus(0, 1), Progress(10, start_seed=5))
+
+    seed("b", resume=str(tmp_path / "not-mounted-yet"))
+    with pytest.raises(UnreadableError, match="a random split may differ"):
+        restore()
+    assert seed("b", resume=str(tmp_path / "not-mounted-yet")) == 5
+    restore()
+
+
+def test_the_records_are_written_in_their_first_format(seed, tmp_path):
+    seed("a", seed=5)
+    start_seed.add_to(values := {})
+    assert values == {"rng/start": stamp({"seed": 5})}
+    seed("b", resume=str(save(tmp_path / "parent", "a")))
+    assert json.loads((tmp_path / "b/start-seed.json").read_text()) == stamp({"seed": 5})
