@@ -36,7 +36,7 @@ PARTS_OF = {
     "--capture-loop": "loop-capture loop-passes log-flushing",
     "checkpoint.memory_overlap": "snapshot-overlap",
     "loader-signals": "fork-server-signals shm-manager-signals",
-    "resume-seeds": "resume-seeds-python resume-seeds-numpy",
+    "resume-seeds": "resume-seeds-python resume-seeds-numpy resume-seeds-loaders",
     "zrun drill": "drill",
     "ultralytics": "ultralytics-launcher",
     "joining": "invitation worker-signals worker-exits subprocess-exits worker-errors early-reads",

@@ -114,3 +114,61 @@ def test_a_script_that_skips_its_finished_batches_trains_on_each_sample_once(mak
     (job.folder / "train.py").write_text(SKIPPING_SCRIPT)
     assert job.run() == 0, job.story()
     assert f"SEEN {list(range(48))}" in [line["msg"] for line in job.log_lines(2, 0)]
+
+
+LOADERS_SCRIPT = """
+import json, os, random, signal, torch, torch.distributed as dist
+from torch.utils import data
+
+class Offsets(data.IterableDataset):
+    def __iter__(self):
+        while True:
+            yield random.randrange(10**6)
+
+dist.init_process_group("gloo")
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+seen = {"shuffled": [], "weighted": [], "offsets": []}
+if os.path.exists("last.pt"):
+    saved = torch.load("last.pt")
+    model.load_state_dict(saved["model"])
+    seen = saved["seen"]
+done = len(seen["shuffled"])
+
+shuffled = data.DataLoader(range(48), 4, shuffle=True, num_workers=1)
+weighted = data.DataLoader(range(10**5), 4, sampler=data.WeightedRandomSampler([1] * 10**5, 48))
+next(iter(weighted))
+print("SPLIT", torch.randperm(20).tolist(), flush=True)
+
+random_batches = zip(weighted, data.DataLoader(Offsets(), 4, num_workers=1))
+for step, batch in enumerate(shuffled, 1):
+    if step <= done:
+        continue
+    for name, samples in zip(seen, (batch, *next(random_batches))):
+        seen[name].append(samples.tolist())
+    model(batch[:, None].float()).sum().backward()
+    optimizer.step()
+    if step == 6 and dist.get_rank() == 0:
+        torch.save({"model": model.state_dict(), "seen": seen}, "last.pt")
+    dist.barrier()
+    if step == 8 and os.environ["ZRUN_ATTEMPT"] == "1":
+        os.kill(os.getpid(), signal.SIGKILL)
+print("SEEN", json.dumps(seen))
+"""
+
+
+@pytest.mark.long
+def test_random_loaders_draw_new_samples_alike_on_all_ranks_and_a_shuffle_and_a_split_stay(make_job):
+    def printed(word, attempt, rank):
+        (line,) = (line["msg"] for line in job.log_lines(attempt, rank) if line["msg"].startswith(word))
+        return json.loads(line.removeprefix(word))
+
+    job = make_job("train.py", nproc=2, extra="seed: 3\n")
+    (job.folder / "train.py").write_text(LOADERS_SCRIPT)
+    assert job.run() == 0, job.story()
+
+    seen = printed("SEEN", 2, 0)
+    assert printed("SEEN", 2, 1) == seen
+    assert printed("SPLIT", 2, 0) == printed("SPLIT", 1, 0)
+    assert sorted(sample for batch in seen["shuffled"] for sample in batch) == list(range(48))
+    assert [len(set(map(tuple, seen[name]))) for name in ("weighted", "offsets")] == [12, 12]

@@ -38,6 +38,7 @@ from zrun.restart.resume.optimizer_settings import Built
 from zrun.restart.resume.source import choose_source, settle_optimizer_settings
 from zrun.restart.script_saves.extra_saves import is_remote
 from zrun.watch.rank.context import RankContext, current_rank
+from zrun.watch.steps.training import training_of
 
 if TYPE_CHECKING:
     from zrun.integrations.lightning.driver import ManagedLoop
@@ -85,6 +86,8 @@ def fit_of(trainer: Any) -> FitCall:
 def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     fit = FitCall()
     _running[id(trainer)] = fit
+    training = training_of(current_rank())
+    training.is_in_fit = True
     try:
         result = original(trainer, *args, **kwargs)
     except Exception as error:
@@ -93,6 +96,7 @@ def _fit(original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: An
         raise
     finally:
         _running.pop(id(trainer), None)
+        training.is_in_fit = bool(_running)
         fit.guards.stop_saving = None
         # A `with` block runs even if its guard is disabled.
         if fit.loop is not None:

@@ -94,6 +94,8 @@ class Training:
         """zrun's own state has been loaded, if there was any. That happens once in a process."""
         self.saves_for_framework = False
         """A training under Trainer or Lightning owns the job's checkpoints."""
+        self.is_in_fit = False
+        """Lightning's `fit` is running. It begins a pass over its loader before its loop."""
         self.announces_saves = False
         """A saver reports the script's saves, so zrun need not infer them from the files that the script writes."""
 

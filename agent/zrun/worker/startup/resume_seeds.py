@@ -2,7 +2,7 @@
 
 seeds.py gives every attempt the same seed, which the set-up needs for a random split. The set-up may go on after the
 load, and a script may skip through its first shuffle to the batch at which it had stopped. So the new seeds come at the
-first update, when all ranks also know of each other's loads.
+first update, when all ranks also know of each other's loads. resume_loaders.py sees to a pass that has begun by then.
 
 A new seed follows from the old one and the attempt, so generators that were equal on all ranks stay equal. A generator
 is left alone if the script has seeded it or set its state.
@@ -26,9 +26,11 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.watch.steps.training import training_of
 from zrun.worker.startup.read_states import ReadStates
+from zrun.worker.startup.resume_loaders import ResumeLoaders
 
 _FEATURES: Final = {"random": "resume-seeds-python", "numpy.random": "resume-seeds-numpy", "torch": "resume-seeds"}
 """For each generator's module, the feature that has its hooks."""
+_LOADERS: Final = "resume-seeds-loaders"
 _ACCESSORS: Final = {
     "random": [("random", "getstate", "setstate")],
     "numpy.random": [("numpy.random", "get_state", "set_state")],
@@ -61,6 +63,7 @@ class ResumeSeeds:
             return
         for name in _FEATURES:
             when_imported(name, self._guard.wrap(partial(self._watch, name)))
+        when_imported("torch.utils.data", self._guard.wrap(self._watch_loaders))
         training_of(self._rank).update_listeners.append(self._before_update)
 
     def _watch(self, name: str, module: ModuleType) -> None:
@@ -72,6 +75,37 @@ class ResumeSeeds:
         for generator, getter, setter in _ACCESSORS[name]:
             hooks.observe(getter, self._note_get, self._guard)
             hooks.observe(setter, partial(self._note_set, generator), self._guard)
+
+    def _watch_loaders(self, module: ModuleType) -> None:
+        # Loop capture repeats a pass from the generators that it has recorded at its start.
+        if self._is_over or self._rank.settings.capture_loop or not patches.is_on(_LOADERS):
+            return
+        if (hooks := patches.acquire(_LOADERS, module)) is not None:
+            self._patches["torch.utils.data"] = hooks
+            ResumeLoaders(self._rank.attempt, self._needs_new_samples, self._guard).install(hooks)
+
+    def _needs_new_samples(self) -> bool:
+        """Whether the script resumes by itself, and a pass that begins now would draw from zrun's first seed."""
+        training = training_of(self._rank)
+        # Under a framework, zrun skips to the saved position itself, and needs the same samples for that.
+        if self._is_over or training.uses_framework or training.is_in_fit or "torch" not in self._patches:
+            return False
+        tracker = script_saves.current()
+        if tracker is None or "torch" in self._set_up.restored:
+            return False
+        if not self._set_up.has_torch_seed(sys.modules["torch"].default_generator):
+            return False
+
+        with tracker.paused():
+            if self._may_part_ranks(tracker):
+                return False
+            # Ranks learn of a load at different times. Those that must agree go by the checkpoint that awaits it.
+            must_agree = self._rank.world_size > 1 and self._shares_torch_seed()
+            return (must_agree and tracker.resumption.awaits_load()) or _has_resumed(tracker)
+
+    def _may_part_ranks(self, tracker: Tracker) -> bool:
+        """Whether a node that cannot see the others' loads might keep the seed that they give up."""
+        return self._shares_torch_seed() and not tracker.handover.is_shared(self._rank.attempt - 1)
 
     def _note_get(self, *_: Any, **__: Any) -> Observation:
         state, _error = yield
@@ -104,10 +138,9 @@ class ResumeSeeds:
     def _seed_if_resumed(self, tracker: Tracker) -> bool:
         """Return whether the script has resumed by itself, and if so, seed the generators that have zrun's seed."""
         with tracker.paused():
-            if not (tracker.resumption.has_loaded_own() or tracker.resumption.has_resumed_unseen):
+            if not _has_resumed(tracker):
                 return False
-            # A node that cannot see the others' loads might keep the seed that they give up.
-            may_part_ranks = self._shares_torch_seed() and not tracker.handover.is_shared(self._rank.attempt - 1)
+            may_part_ranks = self._may_part_ranks(tracker)
 
         set_up = self._set_up
         watched = self._patches.keys() - set_up.restored
@@ -140,3 +173,7 @@ class ResumeSeeds:
         seed = derive_seeds(self._set_up.seeds[name], self._rank.attempt, _AT_UPDATE).numpy >> 1
         self._set_up.record(name, seed)
         return seed
+
+
+def _has_resumed(tracker: Tracker) -> bool:
+    return tracker.resumption.has_loaded_own() or tracker.resumption.has_resumed_unseen

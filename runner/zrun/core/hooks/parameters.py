@@ -28,7 +28,13 @@ _BY_MODULE: Final = {
     "torch.amp.grad_scaler": {"GradScaler.step": "_, optimizer, ..."},
     "torch.serialization": {"save": "obj, f, ...", "load": "f, ..."},
     "torch.distributed.checkpoint.state_dict_saver": {"_save_state_dict": "state_dict, storage_writer, ..."},
-    "torch.utils.data": {"BatchSampler.__iter__": "_", "DistributedSampler.__iter__": "_"},
+    "torch.utils.data": {
+        "BatchSampler.__iter__": "_",
+        "DistributedSampler.__iter__": "_",
+        "RandomSampler.__iter__": "_",
+        "WeightedRandomSampler.__iter__": "_",
+        "dataloader._BaseDataLoaderIter.__init__": "_, loader, ...",
+    },
     "torch.utils.data.dataloader": {
         "_BaseDataLoaderIter._next_index": "_",
         "_MultiProcessingDataLoaderIter.__init__": "_, _, ...",

@@ -1539,6 +1539,18 @@ _ON_REQUEST: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "resume-seeds-loaders",
+        modules=("torch.utils.data",),
+        installer=None,
+        without="a loader's first pass after such a resume repeats the random samples of the job's start",
+        hooks=(
+            Hook("dataloader._BaseDataLoaderIter.__init__", "Gives the workers new seeds"),
+            *_hooks("RandomSampler.__iter__ WeightedRandomSampler.__iter__", "Draws new samples with replacement"),
+        ),
+        needs=("resume-seeds",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "session-loader",
         modules=_LOADER,
         installer=None,
