@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from tests.support.coordinator.attempts import end, failure, start
 from tests.support.coordinator.webhooks import Channel
@@ -42,6 +43,26 @@ def test_whoever_asks_for_failures_is_told_of_a_diverged_loss(serve: Any, agent:
     one.report(job, **running, rows=kit.rows(26), bad_losses=[BadLoss(25, 1, "loss", "nan")])
     (message,) = chat.wait(1)
     assert message["text"] == f"{job}: loss became nan at step 25 on rank 1"
+
+
+def test_a_message_hides_undeclared_credentials_and_keeps_the_rest(serve, agent, kit, channel):
+    chat = channel()
+    inherited = {"HF_TOKEN": "made-up-token", "DB_PASSWORD": "two made-up words", "DB": "pg://me:made-up-login@db/x"}
+    spec = kit.spec("toy", notify=[Notify(["failed"], "CHAT_URL")], env={"WANDB_API_KEY": "made-up-key"})
+    spec = msgspec.structs.replace(spec, run=[*spec.run, "--hub_token", "made-up-argument"])
+    served = serve(spec, env={"CHAT_URL": chat.url, "USE_AUTH": "true", "DATASET": "wikitext-103", **inherited})
+    job, one = served.home.name, agent(served)
+    one.report()
+    start(one, kit, job)
+    hidden = ["made-up-token", "two made-up words", "me:made-up-login", "made-up-key", "made-up-argument"]
+    quoted = " ".join([*hidden, "hf_" + "fromafile" * 4, "made-up-to…", "true wikitext-103"])
+    running = {"doing": kit.Doing.RUNNING, "attempt": 1, "seen": 1, "resumed_step": 0}
+    one.report(job, **running, rows=kit.rows(26), bad_losses=[BadLoss(25, 1, quoted, "nan")])
+
+    (message,) = chat.wait(1)
+    assert message["text"] == f"{job}: {'[secret] ' * 6}[secret]… true wikitext-103 became nan at step 25 on rank 1"
+    assert "made-up" not in json.dumps(message)
+    assert "made-up" not in json.dumps(kit.eventually(lambda: told(served.home), "messages.jsonl"))
 
 
 @pytest.mark.long

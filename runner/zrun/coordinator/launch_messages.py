@@ -14,6 +14,7 @@ import msgspec
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.coordinator.message_secrets import without_secrets
 from zrun.core.host.private_files import read_plain
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.command_folder import NOTIFYING_JOB
@@ -53,8 +54,8 @@ class LaunchMessages:
                 continue
             self._appended.add(key)
 
-            facts = launch.redactor.value({"job": launch.id, "state": launch.state.state.value, **message.facts})
-            redacted = replace(message, key=key, text=launch.redactor.text(message.text), facts=facts)
+            # The outer job does not know the variables and the arguments that its command has given this launch.
+            redacted = replace(without_secrets(message, launch, self._cluster.jobs.values()), key=key)
             self._cluster.file_writer.append_line(
                 outer.root, outer.launch_messages, json.dumps(stamp(asdict(redacted)))
             )

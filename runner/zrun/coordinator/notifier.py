@@ -16,6 +16,7 @@ from typing import Any, Final
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.coordinator.launch_messages import LaunchMessages, notifying_job
+from zrun.coordinator.message_secrets import without_secrets
 from zrun.coordinator.webhook import DeliveryResult, build_body, deliver
 from zrun.core.host.private_files import read_plain
 from zrun.core.lenient_json import parse_objects
@@ -120,8 +121,8 @@ class Notifier:
 
     async def _send(self, job: JobRecord, message: Notification, secret_name: str, url: str) -> None:
         try:
-            facts = job.redactor.value({"job": job.id, "state": job.state.state.value, **message.facts})
-            outcome = await self._deliver(url, build_body(message.on, job.redactor.text(message.text), facts))
+            message = without_secrets(message, job, self._cluster.jobs.values())
+            outcome = await self._deliver(url, build_body(message.on, message.text, message.facts))
             self._record(job, message, secret_name, outcome)
         except asyncio.CancelledError:
             if self._is_last_coordinator:  # otherwise the next one finds no record, and sends it again
@@ -149,7 +150,7 @@ class Notifier:
             "status": outcome.status,
             "tries": outcome.tries,
             "error": error,
-            "text": job.redactor.text(message.text),
+            "text": message.text,
         }
         file_writer = self._cluster.file_writer
         folder = job.folder

@@ -1,4 +1,4 @@
-"""Removes credentials from text that others may read: a bug report, a list of jobs or the dashboard.
+"""Removes credentials from text that others may read: a bug report, a notification, a list of jobs or the dashboard.
 
 zrun does not store a job's declared secrets, but a script may print others. So this also hides whatever a variable or
 option with a telling name holds, wherever that value appears, and strings in the well-known formats of access tokens.
@@ -51,6 +51,11 @@ class Scrubber:
         for pattern in _NAMED:
             text = pattern.sub(_hide_value, text)
         return text
+
+    def scrub_shortened(self, text: str) -> str:
+        """Like `scrub`, for a text in which an ellipsis may stand for the start or the end of a secret."""
+        has_ellipsis = "…" in text or "..." in text
+        return self.scrub(self._redactor.redact_around_ellipses(text) if has_ellipsis else text)
 
     def _add_suspected_secrets(self, values: Iterable[str]) -> None:
         self._redactor.add_secrets([value for value in values if len(value) >= _MIN_SECRET_LENGTH and value != MASK])
