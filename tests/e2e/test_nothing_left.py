@@ -1,4 +1,4 @@
-"""Whatever a job starts, makes or holds is gone when the attempt is, however that ended; and nothing grows."""
+"""Whatever a job starts, makes or holds is gone when the attempt is, unless the job has succeeded."""
 
 import json
 import os
@@ -29,6 +29,11 @@ def family(job: Any) -> set[Proc]:
 
 def living(procs: set[Proc]) -> list[str]:
     return [procfs.describe(proc) for proc in procs if procfs.is_alive(proc)]
+
+
+def end_strays(job: Any) -> None:
+    job.end()
+    job.until("everything to be gone", lambda: not job.processes(), 20)
 
 
 def events(job: Any, what: str) -> list[dict[str, Any]]:
@@ -84,6 +89,7 @@ def test_a_segment_left_by_a_killed_job_is_gone_when_it_starts_again_and_is_repo
     assert (swept["attempt"], swept["count"]) == (1, 2)
     assert all(words.startswith("shared memory /dev/shm/job0-") for words in swept["what"]), swept
     assert "swept" in (job.run_dir / "agent.log").read_text()
+    end_strays(job)  # the last attempt's children, which hold the locks
 
 
 @pytest.mark.long
@@ -100,4 +106,6 @@ def test_a_process_that_keeps_the_output_open_does_not_delay_the_exit(make_job: 
         check=False,
     )
     assert "SUCCEEDED" in done.stderr, done.stderr
-    job.until("everything to be gone", lambda: not job.processes(), 20)
+    job.until("zrun to be gone", lambda: not any(map(job.find, ("supervisor", "coordinator", "agent", "keeper"))), 20)
+    assert len(job.marked()) == 4, "the two children of each rank live on"
+    end_strays(job)

@@ -122,6 +122,15 @@ def test_a_job_in_a_container_ends_with_its_own_code_and_leaves_a_whole_verdict(
 
 
 @pytest.mark.long
+def test_process_1_does_not_wait_for_a_background_process_but_names_it(make_job, container):
+    job = make_job("upload.py", nproc=1)
+    (job.folder / "upload.py").write_text("import subprocess; subprocess.Popen(['sleep', '600'])")
+    inside = container(job, *ZRUN, "launch", "job.yaml")
+    assert inside.end(180) == 0, inside.text
+    assert "kills what the script has not waited for: sleep\n" in inside.text
+
+
+@pytest.mark.long
 def test_ctrl_c_twice_to_process_1_stops_at_once(make_job: MakeJob, container: Callable[..., Container]) -> None:
     job = make_job(TOY, extra="env: {GREETING: x}\n")
     inside = container(job, *ZRUN, "launch", "job.yaml")

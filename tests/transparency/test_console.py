@@ -47,16 +47,23 @@ def test_output_that_cannot_be_written_is_reported_and_fails_the_command_but_not
     assert b"cannot write stdout: No space left" in err
 
 
-def test_a_background_process_may_end_by_itself_and_is_otherwise_named(zrun):
+def test_after_a_stop_a_background_process_may_end_by_itself_and_is_otherwise_named(zrun):
     (zrun.folder / "background.py").write_text(
-        "import os, subprocess\n"
+        "import os, signal, subprocess, sys, time\n"
         "reading, _ = os.pipe()\n"
         "subprocess.Popen('cat; touch uploaded', shell=True, stdin=reading, start_new_session=True)\n"
         "subprocess.Popen(['sleep', '500'])\n"
+        "signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))\n"
+        "open('ready', 'w').close()\n"
+        "time.sleep(600)\n"
     )
-    code, _, err = zrun.run(in_place("background.py"))
-    assert (code, (zrun.folder / "uploaded").exists()) == (0, True), err
-    (warning,) = [line for line in err.decode().splitlines() if line.startswith("zrun: warning: ")]
+    zrun.start(in_place("background.py"))
+    zrun.wait_for("ready")
+    zrun.job.zrun("stop")
+    zrun.finish()
+    err = zrun.stream("stderr")
+    assert (zrun.job.verdict["state"], (zrun.folder / "uploaded").exists()) == ("STOPPED", True), err
+    (warning,) = [line for line in err.decode().splitlines() if line.startswith("zrun: warning: killed")]
     assert "sleep 500" in warning
     assert "uploaded" not in warning
 

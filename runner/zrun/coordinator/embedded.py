@@ -44,6 +44,8 @@ def begin_embedded(cluster: Cluster, folder: RunFolder) -> None:
     cluster.environments.own_folder = folder
     spec, _ = read_spec(folder)
     variables = env.snapshot()
+    # What one run of a drill has left running would disturb the next.
+    cluster.environments.leaves_strays = env.DRILL not in variables
     dropped: list[str] = []
     # A job made from a command line inherits all but zrun's own variables. One from a job file also loses those
     # that an outer launcher has set, such as RANK.

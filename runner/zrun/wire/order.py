@@ -242,6 +242,8 @@ class JobConfig(msgspec.Struct, frozen=True):
     env_bytes: dict[bytes, bytes] = {}
     """Variables that are not valid UTF-8. `split_binary` moves them here and `merge_binary` moves them back."""
     secret_bytes: dict[bytes, bytes] = {}
+    leaves_strays: bool = False
+    """After a success, what the script has left running stays. A standing cluster needs its nodes clean instead."""
 
     def split_binary(self) -> "JobConfig":
         """Return a copy that can be encoded without loss."""

@@ -16,7 +16,8 @@ step: Any = globals()["step"]
 attempt, rank = int(os.environ["ZRUN_ATTEMPT"]), int(os.environ["RANK"])
 folder, last = Path(os.environ["E2E_FOLDER"]), int(os.environ["LAST"])
 this.session()
-subprocess.Popen(["setsid", "sleep", "300"])
+if attempt < last:  # a success would leave it running
+    subprocess.Popen(["setsid", "sleep", "300"])
 kept = shared_memory.SharedMemory(f"{os.environ['ZRUN_JOB']}-{rank}", create=True, size=4096)
 print("attempt", attempt, "x" * 2000)
 for number in range(1, attempt + 3):

@@ -193,12 +193,25 @@ def test_a_program_that_cannot_start_ends_it_with_the_reason_on_disk(supervised:
 
 def test_an_agent_deaf_to_term_is_killed_and_orphans_do_not_stay(supervised: Supervised) -> None:
     supervised.start(
-        [{**SERVES, "for_s": 0.5, "verdict": "SUCCEEDED"}], [{**LIVES, "deaf": True, "orphan": 600}], leaves_s=1.0
+        [{**SERVES, "for_s": 0.5, "verdict": "FAILED"}], [{**LIVES, "deaf": True, "orphan": 600}], leaves_s=1.0
     )
     assert supervised.end() == 0
     # The supervisor does not wait for its last SIGKILL to take effect.
     until("the agent's end", lambda: all(gone(pid) for pid, _ in supervised.starts("agent")))
     until("the orphan's end", lambda: gone(int(supervised.text("orphan"))))
+
+
+def test_an_orphan_of_a_successful_job_stays(supervised: Supervised) -> None:
+    supervised.start([SERVES], [{**LIVES, "orphan": 600}])
+    orphan = int(until("the orphan", lambda: supervised.text("orphan")))
+    try:
+        until("the coordinator", supervised.folder.coordinator_address_file.exists)
+        supervised.folder.verdict_file.write_text(json.dumps({"state": "SUCCEEDED"}))
+        os.kill(supervised.starts("coordinator")[-1][0], signal.SIGKILL)
+        assert supervised.end() == 0
+        assert not gone(orphan)
+    finally:
+        os.kill(orphan, signal.SIGKILL)
 
 
 def test_its_death_stops_nothing_and_the_next_one_takes_the_agent_over(supervised: Supervised) -> None:

@@ -88,6 +88,24 @@ def all_succeeded(state: NodeState) -> bool:
     return state.doing in ACTIVE_STATES and state.record.all_ended and not state.failures(failing=False)
 
 
+def may_spare_strays(state: NodeState, *, is_sparing: bool) -> bool:
+    """Whether what the script has left running may live on, because the job has succeeded as far as this node knows.
+
+    `is_sparing` says that the previous kill has spared it. The end of the agent or of its order does not change that.
+    """
+    record = state.record
+    order = state.order
+    if not record.workers or not all(worker.finished for worker in record.workers.values()):
+        return False
+    if order is not None:
+        if order.release:
+            return order.succeeded
+        is_replaced = order.run is not None and order.run.attempt > record.attempt
+        if order.ending is not None or is_replaced:
+            return False
+    return is_sparing or record.ending is None
+
+
 def has_finished_unasked(state: NodeState) -> bool:
     """Whether all ranks have succeeded during a stop of which they cannot have known.
 

@@ -15,6 +15,7 @@ from zrun.core.host.procfs import read_or_empty
 
 V1_HIERARCHIES: Final = ("freezer", "pids")
 """The cgroup v1 hierarchies in which a new group does not affect its processes."""
+_MOVE_ROUNDS: Final = 5
 
 
 class JobCgroup:
@@ -56,6 +57,15 @@ class JobCgroup:
             if self.pids() or time.monotonic() >= deadline:
                 return False
             time.sleep(0.01)
+
+    def dissolve(self) -> None:
+        """Move the members to the parent group, and remove this one if that works."""
+        parent = JobCgroup(self.folder.parent)
+        for _ in range(_MOVE_ROUNDS):  # a member may fork meanwhile
+            for pid in self.pids():
+                with contextlib.suppress(OSError):
+                    parent.take(pid)
+        self.remove()
 
     def _groups(self) -> Iterator[Path]:
         """Yield the group and its subgroups, outermost first."""

@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import Final, cast
 
 from zrun.agent.decisions import events as e
+from zrun.agent.decisions.finish import may_spare_strays
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.job import added_ranks, snapshot_writer
 from zrun.agent.job.context import Job
@@ -60,6 +61,8 @@ class ShimLink:
         self._kill_number = 0
         """The number of the latest kill. `job.shim.latest_spawn_id` is that of the latest spawn."""
         self._closing = False
+        self._spares_strays = False
+        """Whether the latest kill was to leave alone what the script has left running."""
         self.lease_s = 0.0
 
     async def start(self) -> None:
@@ -111,13 +114,21 @@ class ShimLink:
 
         self._kill_number += 1
         succeeded = bool(record.workers) and all(worker.exit_code == 0 for worker in record.workers.values())
-        # *Strays* are processes that the script has left running. Plain torchrun would let them live, so a job that
-        # stands in for it names them in a warning.
-        job.shim.kill(self._kill_number, name_strays=succeeded and (job.spec.torchrun is not None or job.spec.observe))
+        # *Strays* are processes that the script has left running. Plain torchrun would let them live. Where zrun does
+        # not, a job that stands in for torchrun names them in a warning.
+        name_strays = succeeded and (job.spec.torchrun is not None or job.spec.observe)
+        self._spares_strays = job.config.leaves_strays and may_spare_strays(
+            job.machine.state, is_sparing=self._spares_strays
+        )
+        # Nothing redacts the strays' output, so it is not stored for a job with secrets.
+        late_log = os.devnull if job.redactor.active else str(job.storage.node_dir / "background.log")
+        job.shim.kill(self._kill_number, name_strays=name_strays, late_log=late_log if self._spares_strays else None)
 
     async def close(self) -> None:
         self._closing = True
         if self._job.shim is not None:
+            if self._spares_strays and not may_spare_strays(self._job.machine.state, is_sparing=True):
+                self._job.shim.kill(self._kill_number + 1)  # the job has failed after this node had become idle
             await self._job.shim.close()
 
     def _on_message(self, raw: ShimMessage) -> None:

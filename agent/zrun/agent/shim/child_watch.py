@@ -121,6 +121,9 @@ class ChildWatch:
         """The pids of the ranks and of the processes that the shim has spawned. Members are left out."""
         return [pid for pid, watched in self._watched.items() if watched.name != MEMBER]
 
+    def all_pids(self) -> list[int]:
+        return list(self._watched)
+
     def all_pidfds(self) -> list[int]:
         return [watched.pidfd for watched in self._watched.values() if watched.pidfd is not None]
 

@@ -117,12 +117,17 @@ class Leftovers:
                     if inode in sockets:
                         self._claimed[sockets[inode]] = FOLDER
 
-    def sweep(self) -> tuple[list[str], list[str]]:
-        """Clean up after all job processes have exited. Return descriptions of what was and was not removed."""
+    def sweep(self, *, has_strays: bool = False) -> tuple[list[str], list[str]]:
+        """Clean up after the job's processes have exited. Return descriptions of what was and was not removed.
+
+        With `has_strays`, some of them live on, and keep their resources.
+        """
         for path in [*list_or_empty(self._shm), *(entry for temp in self._temps for entry in list_or_empty(temp))]:
             self._claim_by_name(path)
         claimed = {key: kind for key, kind in self._claimed.items() if self._is_removable(key)}
         in_use = kernel_tables.find_in_use((key.file_id for key in claimed), self._keep_alive) if claimed else set()
+        if has_strays:
+            in_use |= {key.file_id for key in claimed if self._has_living_owner(Path(key.path))}
 
         removed: list[str] = []
         unremovable: list[str] = []
@@ -133,6 +138,12 @@ class Leftovers:
         self._claimed = {key: kind for key, kind in claimed.items() if key.file_id in in_use}
         removed += self._sweep_system_v()
         return removed, unremovable
+
+    def _has_living_owner(self, path: Path) -> bool:
+        """Whether a process is named in the path or listens in it. It need not have the path itself open."""
+        if named := NAMED_BY_PID.match(path.name):
+            return procfs.is_alive(Proc(int(named[1]), self._start_times.get(int(named[1]), 0)))
+        return path in kernel_tables.unix_sockets(SOCKET_DIRS, self._temps).values()
 
     def _key_to_check(self, path: Path, *, closely: bool) -> Key | None:
         """Return the key of an unclaimed path that is due for a check. Backs off exponentially unless `closely`."""

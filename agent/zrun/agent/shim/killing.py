@@ -13,6 +13,7 @@ from typing import Final
 
 from zrun.agent.shim.child_watch import ChildWatch, kill
 from zrun.agent.shim.process_finder import ProcessFinder
+from zrun.agent.shim.strays import Strays
 from zrun.core.host import procfs
 from zrun.core.host.procfs import Proc
 
@@ -28,14 +29,17 @@ _SLOW_POLL_S: Final = 0.1
 
 
 def kill_until_gone(
-    finder: ProcessFinder, watch: ChildWatch, stuck: set[Proc], keep_alive: Callable[[], None]
+    finder: ProcessFinder, watch: ChildWatch, stuck: set[Proc], keep_alive: Callable[[], None], strays: Strays | None
 ) -> set[Proc]:
-    """Return the survivors. The `stuck` processes have survived an earlier kill, and are not waited for again."""
+    """Return the survivors. The `stuck` processes have survived an earlier kill, and are not waited for again.
+
+    The `strays` are left alone, and do not count as survivors.
+    """
     began = time.monotonic()
     exiting_seen_at = began
     watch.expect_none()  # stop looking out for new ranks
     while True:
-        procs = finder.find_all()
+        procs = {proc for proc in finder.find_all() if strays is None or proc not in strays}
         now = time.monotonic()
         waited_s = now - began
         is_slow = waited_s >= _SLOW_AFTER_S
@@ -47,8 +51,9 @@ def kill_until_gone(
             watch.give_up(procs)
             return procs
 
-        for group in finder.cgroups:
-            group.kill()
+        if strays is None:
+            for group in finder.cgroups:
+                group.kill()
         kill(procs)
         if waited_s >= HURRY_S:
             _raise_priority(procs)

@@ -30,6 +30,7 @@ from zrun.agent.shim.messages import (
     AdmitRequest,
     CleanupResult,
     Command,
+    KillRequest,
     RelayRequest,
     ShimMessage,
     ShimRequest,
@@ -82,7 +83,7 @@ class Shim:
 
     `run` takes the node's lock, kills what an earlier shim has left, and reports "ready". Each `_poll` then serves the
     agent's requests, reports exits, and checks that the agent is alive. However the loop ends, all of the job's
-    processes are killed before the shim exits.
+    processes are killed before the shim exits, except what a successful script has left running (strays.py).
 
     AgentLink talks to the agent, ChildWatch reports the processes' starts and exits, ProcessTree finds and kills them,
     and OutputRelay copies the ranks' output.
@@ -121,6 +122,8 @@ class Shim:
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
         self._quit = False
+        self._late_log: str | None = None
+        """From the latest KillRequest."""
         self._requests: deque[ShimRequest] = deque()
         """The requests that have been read, and wait for their turn."""
 
@@ -313,10 +316,7 @@ class Shim:
             case "signal":
                 self._watch.signal(request["ranks"], request["signal"])
             case "kill":
-                assert self._process_tree is not None
-                # Strays are processes that the ranks have left running. They get a few seconds to end by themselves.
-                strays = self._process_tree.outwait_strays(self._watch) if request.get("name_strays") else []
-                self._agent.send({"said": "swept", "id": request["id"], "strays": strays, **self._kill_all()})
+                self._kill(request)
 
             case "lease":
                 self._agent.set_lease(float(request["lease_s"]), outlives_ranks=request.get("outlive", False))
@@ -324,6 +324,25 @@ class Shim:
                 self._agent.update_lease(request["state"])
             case "quit":
                 self._quit = True
+
+    def _kill(self, request: KillRequest) -> None:
+        process_tree = self._process_tree
+        assert process_tree is not None
+        self._late_log = request.get("late_log")
+        if self._late_log is None:
+            process_tree.spared_strays = None
+        else:
+            process_tree.spare_strays(self._watch)
+
+        # Strays are processes that the ranks have left running. Before a kill, they get a few seconds to end.
+        waits_for_strays = request.get("name_strays") and process_tree.spared_strays is None
+        strays = process_tree.outwait_strays(self._watch) if waits_for_strays else []
+        cleanup = self._kill_all()
+        if error := self._output.late_output_error:
+            problem = f"what the script has left running can no longer write to its output ({error})"
+            self._agent.send({"said": "output-problem", "problem": problem})
+            self._output.late_output_error = ""
+        self._agent.send({"said": "swept", "id": request["id"], "strays": strays, **cleanup})
 
     def _start_standby(self, standbys: Standbys, request: StandbyRequest) -> None:
         self._register_tmpdir(request)
@@ -334,6 +353,11 @@ class Shim:
             self._arrival = None
 
     def _relay(self, request: RelayRequest) -> None:
+        if self._process_tree is not None and self._process_tree.spared_strays is not None:
+            # Another attempt begins, so the job had not succeeded after all.
+            self._process_tree.spared_strays = None
+            self._kill_all()
+
         folder = Path(request["folder"])
         # A rank that has begun its script as a first attempt cannot resume a run.
         if self._arrival is not None and request["attempt"] > 1:
@@ -434,7 +458,8 @@ class Shim:
         """Kill the job's processes, wait for them to exit and remove their leftovers."""
         assert self._process_tree is not None
         cleanup = self._process_tree.kill_all(self._watch, self._serve_while_killing)
-        self._output.close_streams()
+        has_strays = self._process_tree.spared_strays is not None
+        self._output.close_streams(late_log=self._late_log if has_strays else None)
         self._arrival = None
         # No keepalive was read during the kill, so that time must not count as the agent's silence.
         self._agent.reset_silence()

@@ -100,11 +100,15 @@ class KillRequest(TypedDict):
 
     *Strays* are processes that the ranks have left running. With `name_strays`, they first get a few seconds to end,
     and the reply names those that have not.
+
+    With `late_log`, the job has succeeded so far, and the strays are left running instead. That lasts until a kill
+    without it, or the next attempt. Their output goes to the console, or without one to this file.
     """
 
     do: Literal["kill"]
     id: int
     name_strays: NotRequired[bool]
+    late_log: NotRequired[str | None]
 
 
 class LeaseRequest(TypedDict):

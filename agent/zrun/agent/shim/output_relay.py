@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from zrun.agent.shim import late_output
 from zrun.agent.shim.console_link import ConsoleLink
 from zrun.core.host import syscalls
 from zrun.core.host.private_files import open_append
@@ -156,6 +157,13 @@ class _Stream:
             self.lost_bytes += len(data)
             self.error = error.strerror or str(error)
 
+    def open_reader(self) -> int:
+        """Return a new descriptor, which reaches its end once this stream and all writers are closed."""
+        if self._terminal is not None:
+            return os.dup(self.outlet)
+        # `outlet` is also open for writing, so a copy of it would never reach the end.
+        return os.open(f"/proc/self/fd/{self.outlet}", os.O_RDONLY | os.O_CLOEXEC)
+
     def touch(self) -> None:
         """Update the spool's time, so that the agent does not take a rank that the console holds up for hung."""
         with contextlib.suppress(OSError):
@@ -189,6 +197,8 @@ class OutputRelay:
         self._readable = select.epoll()
         self._loss_reported = False
         """Whether `take_loss` has returned a loss in this attempt."""
+        self.late_output_error = ""
+        """Why a channel could not be kept open for the strays."""
         threading.Thread(target=self._run, name="output", daemon=True).start()
 
     def open(self, folder: Path, attempt: int, ranks: Sequence[int]) -> None:
@@ -248,16 +258,30 @@ class OutputRelay:
             for stream in self._streams.values():
                 self._copy(stream)
 
-    def close_streams(self, *, announce: bool = True) -> None:
+    def close_streams(self, *, announce: bool = True, late_log: str | None = None) -> None:
+        """Close all channels. With `late_log`, strays can still write: to the console, or else to that file."""
         self.drain()
         with self._lock:
             for stream in self._streams.values():
                 self._readable.unregister(stream.outlet)
+                if late_log is not None:
+                    self._hand_over(stream, late_log)
                 stream.close()
                 if announce:
                     self._link.send(stream.source, b"")
             self._streams = {}
             self._loss_reported = False
+
+    def _hand_over(self, stream: _Stream, log: str) -> None:
+        console_stream = self._link.streams[stream.source.stream] if self._link.streams else None
+        try:
+            reader = stream.open_reader()
+            try:
+                late_output.start_copying(reader, console_stream, log)
+            finally:
+                os.close(reader)
+        except OSError as error:
+            self.late_output_error = str(error)
 
     def close(self) -> None:
         self.close_streams()

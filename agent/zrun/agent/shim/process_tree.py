@@ -5,6 +5,7 @@ find the processes. *Leftovers* are the shared memory and socket folders that de
 """
 
 import contextlib
+import os
 import shutil
 import time
 from collections.abc import Callable
@@ -19,6 +20,7 @@ from zrun.agent.shim.killing import kill_until_gone
 from zrun.agent.shim.lock import ShimLock
 from zrun.agent.shim.messages import CleanupResult
 from zrun.agent.shim.process_finder import ProcessFinder
+from zrun.agent.shim.strays import Strays
 from zrun.core.diagnosis.error_codes import UNKILLABLE_MARKER
 from zrun.core.host import procfs
 from zrun.core.host.procfs import Proc, read_proc
@@ -67,6 +69,8 @@ class ProcessTree:
         self._write()
         self.stuck: set[Proc] = set()
         """Processes that survived the last kill."""
+        self.spared_strays: Strays | None = None
+        """Set while kills leave the strays alone."""
 
     def begin(self, *, grouped: bool) -> str:
         """Start tracking, after the inherited processes are gone. Return the name of the tracking method.
@@ -85,7 +89,15 @@ class ProcessTree:
 
     def close(self) -> None:
         """Remove the job's cgroups, and leave those that remain in the inventory for a successor."""
-        self._inventory.cgroups = [str(group.folder) for group in self._finder.cgroups if not group.remove()]
+        if self.spared_strays is None:
+            self._inventory.cgroups = [str(group.folder) for group in self._finder.cgroups if not group.remove()]
+        else:
+            for group in self._finder.cgroups:
+                group.dissolve()
+            # The strays are no longer the job's, so the shim of a later resume must not find them.
+            self._inventory.cgroups = []
+            self._inventory.boots = []
+            self._inventory.unmarked = []
         self._write()
 
     def enter(self) -> None:
@@ -144,7 +156,7 @@ class ProcessTree:
     def kill_all(self, watch: ChildWatch, meanwhile: Callable[[], None]) -> CleanupResult:
         """Kill all processes, wait for them to exit and remove their leftovers. The wait calls `meanwhile`."""
         scan_error = self._scan(closely=True)
-        self.stuck = kill_until_gone(self._finder, watch, self.stuck, meanwhile)
+        self.stuck = kill_until_gone(self._finder, watch, self.stuck, meanwhile, self.spared_strays)
         stuck = [
             f"{procfs.describe(proc)} {UNKILLABLE_MARKER}" for proc in sorted(self.stuck, key=lambda proc: proc.pid)
         ]
@@ -160,8 +172,15 @@ class ProcessTree:
                 shutil.rmtree(folder, ignore_errors=True)
                 if folder.exists():
                     left.append(f"{folder} cannot be removed")
-        removed, remaining = self._leftovers.sweep()
+        removed, remaining = self._leftovers.sweep(has_strays=self.spared_strays is not None)
         return removed, left + remaining
+
+    def spare_strays(self, watch: ChildWatch) -> None:
+        """Have kills leave the strays alone, unless there are only helpers, which nobody needs any more."""
+        strays = self.spared_strays or Strays()
+        exempt_children = self._finder.spared.intersection(procfs.children(os.getpid()))
+        strays.exclude([*watch.all_pids(), *exempt_children])
+        self.spared_strays = strays if strays.has_work_among(self._finder.find_all()) else None
 
     def outwait_strays(self, watch: ChildWatch) -> list[str]:
         """Wait up to STRAYS_S for the strays, since libraries' helpers end by themselves. Describe the rest."""

@@ -236,6 +236,8 @@ class EnvironmentStore:
         self._jobs: dict[str, JobRecord] = {}
         self.own_folder: RunFolder | None = None
         """An embedded coordinator's run directory. It may have moved since the job was submitted."""
+        self.leaves_strays = False
+        """For the agents' JobConfig. Only an embedded coordinator sets it."""
 
     def register(self, job: str, env: dict[str, str], secrets: dict[str, str]) -> None:
         """Register a job's environment. Call this before its Submitted event is emitted or replayed."""
@@ -280,7 +282,12 @@ class EnvironmentStore:
         secrets = {name: value for name, value in job.environment.secrets.items() if name in spec.secrets}
         # `split_binary` sets apart the values that are not valid UTF-8, so that they can be sent as bytes.
         return JobConfig(
-            job.id, str(job.folder.root), spec_to_dict(spec), dict(job.environment.env), secrets
+            job.id,
+            str(job.folder.root),
+            spec_to_dict(spec),
+            dict(job.environment.env),
+            secrets,
+            leaves_strays=self.leaves_strays,
         ).split_binary()
 
     def redacted_report(self, report: NodeReport) -> NodeReport:

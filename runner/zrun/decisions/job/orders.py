@@ -190,8 +190,9 @@ def _release_order(job: Job, current: AttemptRecord, node: Member) -> JobOrder |
     was_involved = node.order is not None or node.attempt > 0
     if not was_involved:
         return None
-    # The flag tells a node to delete its `disposable` checkpoints, which only a restart would have needed.
-    succeeded = job.stage is Stage.SUCCEEDED and bool(node.disposable)
+    # The flag tells a node to delete its `disposable` checkpoints, which only a restart would have needed, and to spare
+    # what the script has left running.
+    succeeded = job.stage is Stage.SUCCEEDED
     return JobOrder(
         attempt=current.number, release=True, why=job.reason, succeeded=succeeded, undo=_is_to_be_undone(job)
     )

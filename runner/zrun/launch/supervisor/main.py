@@ -18,14 +18,15 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from zrun.client.lookup import Target
-from zrun.client.stored import read_coordinator, read_spec
+from zrun.client.stored import read_coordinator, read_spec, read_state
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.host import locks
-from zrun.core.host.procfs import Proc
+from zrun.core.host.procfs import Proc, read_proc
 from zrun.core.host.syscalls import send
 from zrun.core.interpreters import own_command
 from zrun.core.ipc import descriptors
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
 from zrun.formats.logs.process_log import BestEffortLogger, log_line
 from zrun.launch.supervisor import backend, slurm_job
 from zrun.launch.supervisor.files import hold_lock, living_children, log_path
@@ -208,8 +209,15 @@ class Supervisor(Supervision[Child]):
                 if pid:
                     kill_session(pid, started)
 
-        if not self._wait_until(lambda: not children_of(os.getpid()), ORPHANS_S):
-            for pid in children_of(os.getpid()):
+        has_succeeded = read_state(self.folder) == JobState.SUCCEEDED
+
+        def find_orphans() -> list[int]:
+            # What a successful script has left running, such as an upload, lives on. A shim must still end.
+            orphans = children_of(os.getpid())
+            return [pid for pid in orphans if not has_succeeded or b"\0zrun.agent." in read_proc(pid, "cmdline")]
+
+        if not self._wait_until(lambda: not find_orphans(), ORPHANS_S):
+            for pid in find_orphans():
                 send(pid, signal.SIGKILL)
 
     def _wait_until(self, done: Callable[[], bool], within_s: float) -> bool:

@@ -9,9 +9,11 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zrun.core import env
 from zrun.core.host.procfs import read_proc
 
 FORWARDED_SIGNALS: Final = frozenset(
@@ -68,6 +70,8 @@ def _run_init(child: int) -> int:
                 exit_code = status if status >= 0 else 128 - status
         remaining = [child] if exit_code is None else _zrun_orphans()
         if exit_code is not None and not remaining:
+            if exit_code == 0:
+                _warn_of_strays()
             return exit_code
 
         received = signal.sigtimedwait({*FORWARDED_SIGNALS, signal.SIGCHLD}, _POLL_S)
@@ -79,6 +83,18 @@ def _run_init(child: int) -> int:
         if not has_reached_group:
             for pid in remaining:
                 send(pid, received.si_signo)
+
+
+def _warn_of_strays() -> None:
+    """Say that our exit kills what the script has left running. Its arguments are omitted, as they may be secret."""
+    from zrun.launch.supervisor.process import children_of
+
+    # This leaves out the copiers of their output (agent/shim/late_output.py).
+    strays = [pid for pid in children_of(os.getpid()) if f"{env.MARK}=".encode() in read_proc(pid, "environ")]
+    if names := sorted({os.fsdecode(read_proc(pid, "comm").strip()) for pid in strays}):
+        text = f"the container ends with zrun, and kills what the script has not waited for: {', '.join(names)}"
+        with suppress(OSError):
+            os.write(2, os.fsencode(f"zrun: warning: {text}\n"))
 
 
 def _zrun_orphans() -> list[int]:
