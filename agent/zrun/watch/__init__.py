@@ -14,6 +14,7 @@ crashes, hangs and slowness. Start with steps/training.py.
     objects/            reads tensors and models, whatever wraps or shards them
     process/            imports, child processes and named resources
     native/             the optional C++ library for faster checksums
+    hub_uploads.py      keeps zrun's files out of the folders that huggingface_hub uploads
     hook_installer.py   installs the features of the hook table, for all layers that are on
 
 The later layers are zrun.restart, zrun.state and zrun.capture. This one imports none of them. They add their savers

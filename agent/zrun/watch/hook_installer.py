@@ -16,6 +16,7 @@ from zrun.core.hooks import dynamo, patches
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.table import FEATURES, Feature
 from zrun.core.ipc.heartbeat import Flag
+from zrun.watch import hub_uploads
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.process.library_versions import adapt_to_torch, warn_if_untested
 from zrun.watch.rank.attendance import Attendance
@@ -68,6 +69,7 @@ def _configure(rank: RankContext) -> None:
     intervening = [name for name, feature in FEATURES.items() if feature.intervenes and rank.settings.observe]
     patches.configure({*rank.settings.disable_hooks, *intervening}, rank.warn)
     when_imported("torch", Guard("hiding hooks from torch.compile", rank.warn).wrap(lambda _: dynamo.connect()))
+    Guard("keeping zrun's files out of uploads", rank.warn).call(hub_uploads.watch)
 
 
 def _install_on_import(rank: RankContext, features: Iterable[Feature]) -> None:

@@ -81,6 +81,12 @@ _BY_MODULE: Final = {
         "generate_ddp_command": "_, ...",
         "ddp_cleanup": "_, ...",
     },
+    "huggingface_hub.hf_api": {
+        "HfApi._prepare_upload_folder_additions": "_, folder_path, path_in_repo, allow_patterns, ignore_patterns, ...",
+        "upload_large_folder_internal": "api, repo_id, folder_path, ...",
+    },
+    "huggingface_hub._commit_scheduler": {"CommitScheduler.push_to_hub": "_"},
+    "huggingface_hub._buckets": {"_list_local_files": "local_path"},
     "wandb": {"Config._sanitize": "_, key, val, allow_val_change"},
 }
 PARAMETERS: Final = {

@@ -35,6 +35,7 @@ SUPPORTED: Final = {
     "wandb": ("0.32", "0.32"),
     "mlflow": ("3.0", "3.19"),
     "aiohttp": ("3.9", "3.14"),
+    "huggingface_hub": ("0.36", "2.4"),
 }
 """Library -> the oldest supported version and the newest tested one."""
 
@@ -1093,6 +1094,38 @@ _LIBRARIES: Final = (
     ),
 )
 
+_OMITS_OWN_FILES: Final = "Leaves zrun's own files out of the folder"
+
+# watch/hub_uploads.py installs these, also in the processes below a command.
+_UPLOADS: Final = (
+    Feature(
+        "hub-uploads",
+        modules=("huggingface_hub.hf_api",),
+        installer=None,
+        without="an uploaded folder includes the run directories in it, with their tokens and logs",
+        hooks=(
+            Hook("HfApi._prepare_upload_folder_additions", _OMITS_OWN_FILES),
+            Hook("upload_large_folder_internal", _OMITS_OWN_FILES, required=False, versions="<1.31"),
+        ),
+    ),
+    Feature(
+        "hub-scheduler",
+        modules=("huggingface_hub._commit_scheduler",),
+        installer=None,
+        without="`CommitScheduler` uploads run directories",
+        hooks=(Hook("CommitScheduler.push_to_hub", _OMITS_OWN_FILES),),
+        needs=("hub-uploads",),
+    ),
+    Feature(
+        "hub-buckets",
+        modules=("huggingface_hub._buckets",),
+        installer=None,
+        without="`sync_bucket` uploads run directories",
+        hooks=(Hook("_list_local_files", _OMITS_OWN_FILES, versions=">=1.30"),),
+        needs=("hub-uploads",),
+    ),
+)
+
 _KILL_UNSEEN: Final = "a killed rank that the script has started may go unnoticed, unless the script fails"
 _REPORTS_STATUS: Final = "Reports the exit status of a rank that the script has started"
 _ESCAPES: Final = "the launcher's ranks are not watched"
@@ -1605,7 +1638,9 @@ _ON_REQUEST: Final = (
     ),
 )
 
-FEATURES: Final = {feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_LAUNCHERS, *_ON_REQUEST)}
+FEATURES: Final = {
+    feature.name: feature for feature in (*_PYTHON, *_TORCH, *_LIBRARIES, *_UPLOADS, *_LAUNCHERS, *_ON_REQUEST)
+}
 """Features of one module are installed in this order, so a later wrapper surrounds an earlier one."""
 
 

@@ -3,8 +3,8 @@
 ../injection.py puts this folder on the path, so Python imports this file at the start of each such process. The last
 lines run the user's own `sitecustomize`, if there is one, and then `_watch`, which is the entry point.
 
-A process that neither reaches a launcher nor imports torch imports nothing more than it would have. It may be any
-version of Python, so this file keeps to the syntax that all of them have, and it must never raise.
+A process that reaches no launcher, and imports neither torch nor huggingface_hub, imports nothing more than it would
+have. It may be any version of Python, so this file keeps to the syntax that all of them have, and it must never raise.
 """
 # ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
@@ -105,9 +105,23 @@ class _Finder:
             _start_watching("zrun.worker.command.unwatched")
 
 
+class _UploadFinder:
+    """Finds no module. It only notices the first import of huggingface_hub, which could upload the run directories."""
+
+    def __init__(self):
+        self._noticed = False
+
+    def find_spec(self, name, _path=None, _target=None):
+        if name == "huggingface_hub" and not self._noticed:
+            self._noticed = True
+            _start_watching("zrun.watch.hub_uploads")
+
+
 def _watch():
     """Watch this process's later imports. If it is a launcher or a training script, hand over to zrun at once."""
     command_folder = os.environ.get("ZRUN_COMMAND_DIR", "")
+    if command_folder:  # an upload in the background may begin after the command has ended
+        sys.meta_path.insert(0, _UploadFinder())
     if not os.path.isdir(command_folder):  # the command has ended, or runs on another node
         return
     try:
