@@ -12,7 +12,7 @@ from tests.e2e.conftest import until
 
 from zrun.agent.monitor.blocked_threads import find_block, is_locked
 from zrun.agent.monitor.process_sample import time_suspended
-from zrun.agent.monitor.sampler import MainThread, Sampler, Totals
+from zrun.agent.monitor.sampler import MainThread, Totals, read_main_thread
 from zrun.agent.monitor.work import WorkMeter
 from zrun.core.host import procfs
 from zrun.wire.report import Wait
@@ -112,13 +112,13 @@ def test_a_gap_ends_steady_traffic_and_is_forgotten_when_that_returns():
 def test_a_main_threads_counters_leave_out_the_other_threads():
     reader, writer = socket.socketpair()
     with reader, writer:
-        before = Sampler().read_main_thread(os.getpid(), 0.0).io_bytes
+        before = read_main_thread(os.getpid()).io_bytes
         thread = threading.Thread(target=os.write, args=(writer.fileno(), bytes(100_000)))
         thread.start()
         thread.join()
-        assert Sampler().read_main_thread(os.getpid(), 0.0).io_bytes - before < 100_000
+        assert read_main_thread(os.getpid()).io_bytes - before < 100_000
         os.read(reader.fileno(), 100_000)
-        assert Sampler().read_main_thread(os.getpid(), 0.0).io_bytes - before >= 100_000
+        assert read_main_thread(os.getpid()).io_bytes - before >= 100_000
 
 
 WORKER = """

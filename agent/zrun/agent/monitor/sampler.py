@@ -6,6 +6,8 @@ stalled.
 
 import contextlib
 import math
+import os
+import re
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -25,8 +27,8 @@ class MainThread(NamedTuple):
 
     io_bytes: int
     sleeps: int
-    sockets: Mapping[int, int]
-    """The bytes of each of the process's connections, by inode. The kernel does not count them by thread."""
+    sockets: Collection[int]
+    """The inodes of the sockets that it may use. The kernel does not count their bytes by thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +52,8 @@ class Totals:
     family: Sequence[int] = ()
     """The pids, the rank's first."""
     written_by_pid: Mapping[int, int] = field(default_factory=dict)
+    native_sockets: Collection[int] = ()
+    """The inodes of the rank's sockets that Python has not opened. Only stalls.py adds them."""
 
 
 class Sampler:
@@ -97,10 +101,6 @@ class Sampler:
             totals, sockets=self._sockets(family, now), printed_bytes=printed_bytes, output_stats=output_stats
         )
 
-    def read_main_thread(self, pid: int, now: float) -> MainThread:
-        read, written, _ = _io_counters(f"{pid}/task/{pid}")
-        return MainThread(read + written, count_sleeps(pid), self._sockets([pid], now))
-
     def _sockets(self, pids: Sequence[int], now: float) -> dict[int, int]:
         # The ranks of one report have the same `now`, and share one reading of the kernel's table.
         if now != self._tcp_read_at:
@@ -108,6 +108,22 @@ class Sampler:
             self._tcp_read_at = now
         table = self._tcp_bytes_by_inode
         return {inode: table[inode] for pid in pids for inode in procfs.sockets_of(pid) if inode in table}
+
+
+def read_main_thread(pid: int, inherited: Collection[int] = ()) -> MainThread:
+    """Measure a process's main thread. The `inherited` sockets are open in the process, but are its parent's."""
+    read, written, _ = _io_counters(f"{pid}/task/{pid}")
+    return MainThread(read + written, count_sleeps(pid), procfs.sockets_of(pid).difference(inherited))
+
+
+def find_native_sockets(pid: int) -> set[int]:
+    """Return the inodes of the sockets that lack O_CLOEXEC. Python sets that on all of its own, and NCCL on none."""
+    inodes = set()
+    for descriptor, inode in procfs.socket_descriptors(pid).items():
+        flags = re.search(rb"^flags:\s*([0-7]+)", procfs.read_proc(pid, f"fdinfo/{descriptor}"), re.MULTILINE)
+        if flags and not int(flags[1], 8) & os.O_CLOEXEC:
+            inodes.add(inode)
+    return inodes
 
 
 def transferred(before: Mapping[int, int], after: Mapping[int, int]) -> int:

@@ -9,7 +9,8 @@ from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.monitor import work
 from zrun.agent.monitor.blocked_threads import find_block, is_loader_worker
 from zrun.agent.monitor.process_sample import STILL_S, time_suspended
-from zrun.agent.monitor.sampler import Sampler, Totals
+from zrun.agent.monitor.sampler import Sampler, Totals, find_native_sockets, read_main_thread
+from zrun.core.host import procfs
 from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.report import Wait
 
@@ -25,6 +26,7 @@ class _Stall:
     blocked_at: float = -math.inf
     uninterruptible_at: float = -math.inf
     loader_workers: list[int] = field(default_factory=list)
+    native_sockets: set[int] = field(default_factory=set)
 
 
 class Stalls:
@@ -71,8 +73,12 @@ class Stalls:
             loader_workers = stall.loader_workers
 
         # While it has workers, a rank's own wait for a batch wakes up regularly, which says nothing.
-        main_threads = {pid: self._sampler.read_main_thread(pid, now) for pid in loader_workers or [worker.pid]}
-        totals = replace(totals, main_threads=main_threads)
+        # An idle worker wakes up too, and a forked one holds all of the rank's sockets, whose traffic is not its own.
+        inherited = procfs.sockets_of(worker.pid) if loader_workers else ()
+        main_threads = {pid: read_main_thread(pid, inherited) for pid in loader_workers or [worker.pid]}
+        if stall is not None and now - stall.threads_read_at >= _THREADS_EVERY_S:
+            stall.native_sockets = find_native_sockets(worker.pid)
+        totals = replace(totals, main_threads=main_threads, native_sockets=stall.native_sockets if stall else ())
         if stall is None:
             stall = self._stalls[worker.rank] = _Stall(moved_at, work.WorkMeter(totals), now)
         else:

@@ -6,7 +6,7 @@ Only the last WINDOW_S count, and nothing from before the rank's last progress. 
 - the thread that holds up the training has itself moved any data, however little. That is the rank's main thread or,
   while the rank waits for a batch, the main thread of a loader worker.
 
-A tracker that samples the machine in the background does neither.
+A tracker that samples the machine in the background does neither. Keep-alive messages (keep_alives.py) are no traffic.
 
 Less traffic than that is no work, but may still be *steady*: it reaches LEAST_BYTES_PER_S, with no gap of 10 s. The
 requests of a thread pool are steady, and the bursts of a tracker are not.
@@ -16,8 +16,9 @@ import math
 from collections import deque
 from typing import Final, NamedTuple
 
+from zrun.agent.monitor.keep_alives import Traffic, find_keep_alives
 from zrun.agent.monitor.process_sample import BUSY_IO, LEAST_BYTES_PER_S, WORKING_CPU
-from zrun.agent.monitor.sampler import Totals, transferred
+from zrun.agent.monitor.sampler import MainThread, Totals
 
 WINDOW_S: Final = 30.0
 BUSY_NETWORK: Final = 16 << 10
@@ -40,10 +41,12 @@ class _Interval(NamedTuple):
     seconds: float
     cpu_s: float
     file_bytes: int
-    network_bytes: int
-    exchanged_bytes: int
-    """With an estimate for the connections that have closed, which counts for steady traffic, and not for work."""
-    main_thread_moved: bool
+    traffic: Traffic
+    closed_bytes: int
+    """An estimate for the connections that have closed, which counts for steady traffic, and not for work."""
+    is_scripts_doing: bool
+    """Whether what the main thread has done is the script's work."""
+    main_thread_did_io: bool
 
 
 class WorkMeter:
@@ -53,6 +56,8 @@ class WorkMeter:
         self.latest = first
         self.has_steady_traffic = False
         self._intervals: deque[_Interval] = deque()
+        self._keep_alives: set[int] = set()
+        """They take a few seconds to recognize, and are then left out of the earlier intervals too."""
         self._suspended_s = 0.0
         """The intervals' times leave this out."""
         self._traffic_since = math.inf
@@ -73,23 +78,36 @@ class WorkMeter:
         while self._intervals and self._intervals[0].ended_at <= now - WINDOW_S:
             self._intervals.popleft()
 
-        # A dump wakes the main thread, and may be written by it. But it prints nothing.
-        is_scripts_doing = not disturbed or totals.printed_bytes != before.printed_bytes
-        network_bytes = transferred(before.sockets, totals.sockets)
+        seconds = totals.at - before.at - suspended_s
         interval = _Interval(
             ended_at=now,
-            seconds=totals.at - before.at - suspended_s,
+            seconds=seconds,
             cpu_s=max(0.0, totals.cpu_s - before.cpu_s),  # a process may have left the tree with its totals
             file_bytes=0 if disturbed else max(0, totals.file_bytes - before.file_bytes),
-            network_bytes=network_bytes,
-            exchanged_bytes=network_bytes + _CLOSED_BYTES * len(before.sockets.keys() - totals.sockets.keys()),
-            main_thread_moved=is_scripts_doing and _has_main_thread_moved_data(before, totals),
+            traffic=_measure_traffic(before, totals, seconds),
+            closed_bytes=_CLOSED_BYTES * len(before.sockets.keys() - totals.sockets.keys()),
+            # A dump wakes the main thread, and may be written by it. But it prints nothing.
+            is_scripts_doing=not disturbed or totals.printed_bytes != before.printed_bytes,
+            main_thread_did_io=any(old.io_bytes != new.io_bytes for old, new in _pair_main_threads(before, totals)),
         )
         self._intervals.append(interval)
+        self._keep_alives = find_keep_alives([past.traffic for past in self._intervals], totals.native_sockets)
         self._follow_traffic(interval)
 
+    def _network_bytes(self, interval: _Interval) -> int:
+        return sum(count for inode, count in interval.traffic.moved.items() if inode not in self._keep_alives)
+
+    def _exchanged_bytes(self, interval: _Interval) -> int:
+        return self._network_bytes(interval) + interval.closed_bytes
+
+    def _has_main_thread_moved_data(self, interval: _Interval) -> bool:
+        # A thread's counters miss send() and recv(). So its process's traffic is the thread's if that has run too.
+        traffic = interval.traffic
+        uses_network = any(inode in traffic.attended for inode in traffic.moved.keys() - self._keep_alives)
+        return interval.is_scripts_doing and (interval.main_thread_did_io or uses_network)
+
     def _follow_traffic(self, latest: _Interval) -> None:
-        self._quiet_bytes += latest.exchanged_bytes
+        self._quiet_bytes += self._exchanged_bytes(latest)
         if self._quiet_bytes < _LEAST_EXCHANGE:
             self._quiet_s += latest.seconds
             if self._quiet_s >= _QUIET_S:
@@ -101,7 +119,7 @@ class WorkMeter:
         self._quiet_bytes = 0
         self._traffic_since = min(self._traffic_since, latest.ended_at)
         since_gap = [interval for interval in self._intervals if interval.ended_at >= self._traffic_since]
-        rate = sum(interval.exchanged_bytes for interval in since_gap) / sum(interval.seconds for interval in since_gap)
+        rate = sum(map(self._exchanged_bytes, since_gap)) / sum(interval.seconds for interval in since_gap)
         has_lasted = latest.ended_at - self._traffic_since >= _STEADY_AFTER_S
         self.has_steady_traffic = has_lasted and rate >= LEAST_BYTES_PER_S
 
@@ -111,18 +129,21 @@ class WorkMeter:
         return seconds > 0 and (
             sum(interval.cpu_s for interval in self._intervals) >= WORKING_CPU * seconds
             or sum(interval.file_bytes for interval in self._intervals) >= BUSY_IO * seconds
-            or sum(interval.network_bytes for interval in self._intervals) >= BUSY_NETWORK * seconds
-            or any(interval.main_thread_moved for interval in self._intervals)
+            or sum(map(self._network_bytes, self._intervals)) >= BUSY_NETWORK * seconds
+            or any(map(self._has_main_thread_moved_data, self._intervals))
         )
 
 
-def _has_main_thread_moved_data(before: Totals, after: Totals) -> bool:
-    for pid, thread in after.main_threads.items():
-        earlier = before.main_threads.get(pid)
-        if earlier is None:
-            continue
-        # A thread's counters miss send() and recv(). So its process's traffic is the thread's if that has run too.
-        uses_network = thread.sleeps != earlier.sleeps and transferred(earlier.sockets, thread.sockets) > 0
-        if thread.io_bytes != earlier.io_bytes or uses_network:
-            return True
-    return False
+def _pair_main_threads(before: Totals, after: Totals) -> list[tuple[MainThread, MainThread]]:
+    earlier = before.main_threads
+    return [(earlier[pid], thread) for pid, thread in after.main_threads.items() if pid in earlier]
+
+
+def _measure_traffic(before: Totals, after: Totals, seconds: float) -> Traffic:
+    growth = {inode: count - before.sockets.get(inode, 0) for inode, count in after.sockets.items()}
+    woken = [new for old, new in _pair_main_threads(before, after) if new.sleeps != old.sleeps]
+    return Traffic(
+        seconds,
+        moved={inode: count for inode, count in growth.items() if count > 0},
+        attended={inode for thread in woken for inode in thread.sockets},
+    )

@@ -236,11 +236,16 @@ def unix_start(started: int) -> float:
 
 def sockets_of(pid: int) -> set[int]:
     """Return the inodes of the process's open sockets."""
-    inodes: set[int] = set()
+    return set(socket_descriptors(pid).values())
+
+
+def socket_descriptors(pid: int) -> dict[int, int]:
+    """Return the inode of each of the process's open sockets, by its descriptor."""
+    inodes: dict[int, int] = {}
     for path in list_or_empty(PROC / str(pid) / "fd"):
         with suppress(OSError):  # closed meanwhile
             if (target := str(path.readlink())).startswith("socket:["):
-                inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
+                inodes[int(path.name)] = int(target.removeprefix("socket:[").removesuffix("]"))
     return inodes
 
 
