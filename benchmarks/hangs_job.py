@@ -53,7 +53,8 @@ def stall(model):
         mark()
         torch.cuda._sleep(10**13)  # noqa: SLF001 - a kernel that never ends
     elif CASE == "loader":
-        list(torch.utils.data.DataLoader(LockedRows(), num_workers=1))
+        # The second worker is idle. It wakes up regularly, and has inherited NCCL's sockets.
+        list(torch.utils.data.DataLoader(LockedRows(), num_workers=2))
     elif CASE == "save":
         mark()
         with os.fdopen(os.pipe()[1], "wb") as full_pipe:
