@@ -29,6 +29,7 @@ from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
 from zrun.agent.monitor.profiles import Profiles
 from zrun.agent.monitor.stacks import DumpTarget, TakenStacks
+from zrun.agent.monitor.tracers import TracerNotices
 from zrun.agent.run_storage import RunStorage
 from zrun.agent.stack_sampler import StackSampler
 from zrun.core.errors import LaunchError
@@ -94,6 +95,7 @@ class Attempt:
         self.oom_watch = MemoryWatch(time.time())
         """Tells whether the kernel's OOM killer has killed a process."""
         self.growth_monitor = GrowthMonitor(paths.node, spec.max_duration_s, warn)
+        self._tracer_notices = TracerNotices(warn)
         """Looks for leaks of memory, open files and /dev/shm."""
         self.stack_sampler = StackSampler(spec, lambda: self.reported_heartbeats, self.prepare_dump_targets)
         self.profiles = Profiles(paths.spool_dir, self._request_profile)
@@ -197,6 +199,7 @@ class Attempt:
         """Sample the process state and memory use of the live ranks."""
         pids = {worker.rank: worker.pid for worker in living}
         self.reported_heartbeats.sample(pids, time.monotonic())
+        self._tracer_notices.update(self.reported_heartbeats.traced_samples())
         self.oom_watch.sample(pids, time.time())
         if takes_stacks:
             self.stack_sampler.resample_suspects(living)

@@ -56,6 +56,7 @@ def build_job_report(
     }
     # Each stalled rank's position in the collectives of its process groups.
     standings = attempt.reported_heartbeats.group_positions(record.ranks, now) if attempt is not None else {}
+    traced = attempt.reported_heartbeats.traced_samples() if attempt is not None else {}
     stall_lines = attempt.stack_sampler.stall_lines if attempt is not None else {}
 
     return JobReport(
@@ -113,6 +114,7 @@ def build_job_report(
         collective_limit_s=record.collective_limit_s,
         group_timeouts={str(code): timeouts for code, timeouts in record.group_timeouts.items()} if standings else {},
         stall_lines={str(rank): line for rank, line in stall_lines.items()},
+        tracers={str(rank): sample.tracer for rank, sample in traced.items()},
         source_lines={str(worker.rank): worker.where for worker in record.living_ranks if worker.where},
         source_calls={str(worker.rank): worker.library_call for worker in record.living_ranks if worker.library_call},
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living_ranks if worker.loader_where},

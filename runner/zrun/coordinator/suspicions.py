@@ -62,7 +62,8 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     if has_new_facts(journaled.stall, event.stall):
         return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, "own_code", "side_lines"))
+    details = ("own_code", "side_lines", "held_by_tracer")
+    return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, *details))
 
 
 def clear_suspicion(cluster: Cluster, job: JobRecord, because: str) -> None:

@@ -187,6 +187,7 @@ def _update_detector(detector: HangDetector, job: JobRecord, reports: Sequence[J
     """Tell the detector what the reports say about the ranks, beyond their rows."""
     detector.pipeline_stages = _merge_by_rank(report.stages for report in reports)
     detector.deliberate_waits = _merge_by_rank(report.waiting for report in reports)
+    detector.tracers = _merge_by_rank(report.tracers for report in reports)
     detector.meeting_positions = _merge_by_rank(report.meetings for report in reports)
     detector.uses_session = all(report.session for report in reports)
     detector.group_timeouts = _merge_by_rank(report.group_timeouts for report in reports)

@@ -327,6 +327,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The ranks that wait for the suspects, in `collective` if there is one. Releases up to 0.9.0 have stored none."""
     stages: list[int] = []
     """The pipeline stages of the first suspect."""
+    held_by_tracer: str = ""
+    """`gdb (pid 123) has paused rank 1`, while that lasts. Only the collective timeout then ends the attempt."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):

@@ -19,6 +19,7 @@ from zrun.agent.monitor.rank_rows import build_row, row_flags, row_without_heart
 from zrun.agent.monitor.sampler import Sampler, Totals
 from zrun.agent.monitor.stack_activity import StackActivity, place_of
 from zrun.agent.monitor.stalls import Stalls
+from zrun.agent.monitor.tracers import describe_tracer
 from zrun.agent.monitor.wait_share import WaitShares
 from zrun.agent.monitor.waiting import Waiting
 from zrun.core.host import procfs
@@ -98,6 +99,10 @@ class HeartbeatMonitor:
     def any_stopped(self) -> bool:
         """Return whether a signal or a debugger had stopped a rank at the last sample."""
         return any(sample.state in _STOPPED_STATES for sample in self._samples.values())
+
+    def traced_samples(self) -> dict[int, ProcessSample]:
+        """Return the last sample of each rank that a tracer held stopped then."""
+        return {rank: sample for rank, sample in self._samples.items() if sample.tracer}
 
     def recent_collectives(self, rank: int) -> list[CollectiveRecord]:
         """Return the rank's recent collectives, from the ring buffer in its heartbeat block."""
@@ -185,6 +190,11 @@ class HeartbeatMonitor:
         for rank, sample in self._samples.items():
             stat = procfs.read_stat(pids[rank]) if rank in pids else None
             sample.state = stat.state if stat else _NO_PROCESS
+            if sample.state == "t":
+                sample.tracer = sample.tracer or describe_tracer(pids[rank])
+            elif sample.tracer:
+                sample.tracer = ""
+                sample.stopped_s = 0.0  # a tracer that lets go may leave it in state T for a moment
             sample.stopped_s = sample.stopped_s + elapsed_s if sample.state in _STOPPED_STATES else 0.0
 
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:

@@ -44,6 +44,8 @@ class ProcessSample:
     """The letter from /proc: R runs, S sleeps, D is uninterruptible, and T or t is stopped. "?" without a process."""
     stopped_s: float = 0.0
     """How long it has been stopped."""
+    tracer: str = ""
+    """In state t, what holds it stopped (tracers.py)."""
     worked_at: float = 0.0
     """When the process last showed work after its script had ended."""
 

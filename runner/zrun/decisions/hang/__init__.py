@@ -4,7 +4,7 @@ A *stall* is a time without progress. It is a *pause* if it ends by itself, and 
 through these modules in turn:
 
     observe    observer.py times each rank's progress against its phase's limit (timeouts.py, collective_rate.py).
-               gaps.py takes out the time in which zrun did not run.
+               gaps.py takes out the time in which zrun did not run, or a tracer held a rank (tracers.py).
     diagnose   culprits.py splits the ranks into culprits and those that wait for them (diagnosis.py), with the help of
                wait_graph.py, mismatches.py, device_stall.py, meetings.py and background.py.
     check      proofs.py and stall_checks.py make a suspicion of that. signs.py weighs it, and roll_call.py words it.

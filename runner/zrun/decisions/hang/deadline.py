@@ -43,6 +43,8 @@ def reason_not_to_act(job: Job, event: Suspected) -> str:
         return "zrun only observes"
     if job.spec.watchdog.on_hang == "notify":
         return "watchdog.on_hang: notify"
+    if event.held_by_tracer:
+        return f"{event.held_by_tracer}, and no rank has reached the collective timeout"
     if event.kind == "slow":
         return "slow but not hung"
     if is_stage_before_training(job) and not event.collective:

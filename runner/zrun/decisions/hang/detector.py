@@ -31,6 +31,7 @@ from zrun.decisions.hang.stall_checks import check_stalled, check_timeout
 from zrun.decisions.hang.stall_terms import NAMED_AFTER_S, USUAL_FACTOR
 from zrun.decisions.hang.suspicion import CheckContext, Suspicion
 from zrun.decisions.hang.timeouts import WARM_UP, LearnedTimings, Limits
+from zrun.decisions.hang.tracers import describe_holds
 from zrun.spec.job import Watchdog
 from zrun.wire.report import Wait
 
@@ -71,6 +72,8 @@ class HangDetector:
         """The pipeline stages of each rank. Set by the caller."""
         self.deliberate_waits: Mapping[int, Wait] = {}
         """How each stalled rank waits on purpose, if it does. Set by the caller."""
+        self.tracers: Mapping[int, str] = {}
+        """The debugger or profiler that holds each traced rank stopped. Set by the caller."""
         self.meeting_positions: Mapping[int, MeetingPosition] = {}
         """Each stalled rank's position in zrun's own exchanges. Set by the caller."""
         self.group_timeouts: Mapping[int, tuple[float, float]] = {}
@@ -92,6 +95,8 @@ class HangDetector:
         self._suspended = False
         self._suspended_at = 0.0
         self._suspension_ended_at = -math.inf
+        self._held_since: float | None = None
+        """Since when a tracer has held any rank."""
         self._first_step = self._learned_step = 0
         """The attempt's first step, and the newest step that `is_well` has learned from."""
 
@@ -126,6 +131,7 @@ class HangDetector:
         if any(row.flags & (RowFlag.FAILED | RowFlag.ERROR_REPORT) for row in rows.values()):
             return []  # a rank's failure is already being reported, and it explains why the others wait
 
+        self._follow_tracers(rows, now)
         live_ranks = self._observe_live_ranks(
             rows, nodes, resumed_step, phase_names=phase_names or {}, standings=standings or {}, now=now
         )
@@ -139,7 +145,7 @@ class HangDetector:
             suspicion = self._run_checks(rows, live_ranks, nodes, errors or {}, now=now)
             by_rank = {observed.rank: observed for observed in live_ranks}
             self._follow_pause(suspicion, by_rank, now)
-            events += self._report(suspicion, by_rank, now)
+            events += self._report(suspicion, by_rank, now) or self._report_holds(live_ranks)
         return events
 
     def _observe_live_ranks(
@@ -153,7 +159,7 @@ class HangDetector:
         now: float,
     ) -> list[ObservedRank]:
         """Learn from the heartbeats. Return each unfinished rank, with its time without progress and its limit."""
-        self._observer.update_history(rows, now)
+        self._observer.update_history(rows, now, self.tracers)
         # Work out which collective each stalled GPU waits in.
         positions = resolve_waits(rows, standings)
         unfinished_rows = [row for _, row in sorted(rows.items()) if not row.has_finished]
@@ -170,6 +176,7 @@ class HangDetector:
                 standings=positions.get(row.rank, ()),
                 stages=self.pipeline_stages.get(row.rank, ()),
                 wait=self.deliberate_waits.get(row.rank),
+                tracer=self.tracers.get(row.rank, ""),
             )
             for row in unfinished_rows
         ]
@@ -202,14 +209,15 @@ class HangDetector:
         was_just_suspended = now - self._suspension_ended_at < _SETTLE_AFTER_SUSPENSION_S
         if not was_just_suspended and (proof := check_stopped(context, live_ranks)):
             return proof
-        if proof := check_early_exit(context, rows, live_ranks, nodes, now=now):
+        # A rank may be held in a collective that another has completed before its exit.
+        if not self.tracers and (proof := check_early_exit(context, rows, live_ranks, nodes, now=now)):
             return proof
         if proof := check_communicator(context, live_ranks, errors):
             return proof
 
         if any(RowFlag.UNSEEN in observed.row.flags for observed in live_ranks):
             return None  # the others may be waiting legitimately for this unmonitored rank
-        if len(live_ranks) < len(rows) and any(observed.awaits_peers for observed in live_ranks):
+        if len(live_ranks) < len(rows) and not self.tracers and any(observed.awaits_peers for observed in live_ranks):
             return None  # after a rank has exited, the others' wait is left to `check_early_exit`
         return check_timeout(context, live_ranks, now) or check_stalled(context, live_ranks, now)
 
@@ -244,6 +252,17 @@ class HangDetector:
             self._reported_at = now
             events.append(suspicion.event)
         return events
+
+    def _report_holds(self, live_ranks: Sequence[ObservedRank]) -> list[Suspected | Suspended]:
+        """Report an unproved suspicion again when a tracer takes hold or lets go, which stops or resumes the wait."""
+        suspicion = self._suspicion
+        if suspicion is None or suspicion.event.provable or suspicion.event.timed_out:
+            return []
+        holds = describe_holds(live_ranks)
+        if holds == suspicion.event.held_by_tracer:
+            return []
+        self._suspicion = replace(suspicion, event=structs.replace(suspicion.event, held_by_tracer=holds))
+        return [self._suspicion.event]
 
     def _withdraw(self, now: float) -> Suspected:
         """Drop the active suspicion, learn how long the pause was, and return the event that clears it."""
@@ -282,6 +301,19 @@ class HangDetector:
         self._reported_at = gap.skip(self._reported_at)
         self._suspicion = _after(self._suspicion, gap)
         self._pause = _after(self._pause, gap)
+
+    def _follow_tracers(self, rows: Mapping[int, RankRow], now: float) -> None:
+        """Once the tracers have let go, treat the time for which they have held a rank as a gap."""
+        held_s = max((rows[rank].stopped_s for rank in self.tracers if rank in rows), default=0.0)
+        if held_s >= STOPPED_S:
+            if self._held_since is None:
+                self._held_since = now - held_s
+        elif self._held_since is not None:
+            # Unlike in other gaps, the checks have gone on, and have counted this time.
+            for history in self._observer.histories.values():
+                history.no_progress_s = 0.0
+            self.skip_gap(self._held_since, now)
+            self._held_since = None
 
     def _pause_for_debugger(self, rows: Mapping[int, RankRow], now: float) -> list[Suspected | Suspended]:
         """Restart the timers of all ranks, since any of them may be waiting for the one at the prompt."""
@@ -324,7 +356,7 @@ class HangDetector:
         Call this only when all ranks are in a step. `quiet_s` is their longest reported time without progress.
         """
         self._first_step = self._first_step or self._observer.first_step
-        if self._suspicion is not None or self._pause is not None or self._suspended:
+        if self._suspicion is not None or self._pause is not None or self._suspended or self._held_since is not None:
             return False  # only a full check can find that this has ended
         if not self._first_step or self.is_warming_up(step):
             return False  # the usual duration of this attempt's steps is not known yet

@@ -40,6 +40,8 @@ class ObservedRank:
     """When its stall is examined even if its `limit` is longer."""
     joins_group: bool = False
     """Before its first step, it waits for the other members of a new process group."""
+    tracer: str = ""
+    """The debugger or profiler that holds it stopped, if any."""
 
     @property
     def rank(self) -> int:

@@ -6,7 +6,7 @@ stuck for 40 s, its `no_progress_s` is 40, its `limit` is 30 s, and so `is_past_
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -110,12 +110,12 @@ class RankObserver:
         # Short steps may have gone by between the last report and a gap, so `interrupted_step` can be too early.
         return step > self.interrupted_step + 1 and not self.gaps.seconds_in(step_s, now)
 
-    def update_history(self, rows: Mapping[int, RankRow], now: float) -> None:
+    def update_history(self, rows: Mapping[int, RankRow], now: float, traced: Collection[int]) -> None:
         for rank, row in rows.items():
             history = self.histories.setdefault(rank, RankHistory())
             if history.stopped and row.state != "T":  # it has been continued, as by SIGCONT
                 history.timer_restarted_at = now
-            history.stopped = row.state == "T"
+            history.stopped = row.state == "T" and rank not in traced
             if RowFlag.IO_MOVING in row.flags:
                 history.files_moved_at = now
             if row.has_finished:
@@ -176,6 +176,7 @@ class RankObserver:
         standings: Sequence[GroupPosition],
         stages: Sequence[int],
         wait: Wait | None,
+        tracer: str,
     ) -> ObservedRank:
         """Return the rank with its time without progress and its limit. Note that time and any work in its history.
 
@@ -205,6 +206,7 @@ class RankObserver:
             custom_phase_name=own_phase,
             group_positions=standings,
             pipeline_stages=stages,
+            tracer=tracer,
             joins_group=_joins_group(row, wait),
         )
 

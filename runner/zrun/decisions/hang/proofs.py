@@ -59,7 +59,7 @@ def check_stopped(context: CheckContext, live_ranks: Sequence[ObservedRank]) -> 
 
 def _is_stopped_while_others_run(observed: ObservedRank, running_nodes: set[str]) -> bool:
     row = observed.row
-    if row.state != "T":
+    if row.state != "T" or observed.tracer:
         return False
     # Another rank of the same node runs, or has run since this one was stopped.
     if RowFlag.NODE_OTHERS_RUN in row.flags or observed.node in running_nodes:

@@ -29,6 +29,7 @@ from zrun.decisions.hang.stall_facts import WEAK_EVIDENCE_FACTOR, describe_stall
 from zrun.decisions.hang.stall_terms import NAMED_AFTER_S, Activity
 from zrun.decisions.hang.suspicion import MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
 from zrun.decisions.hang.timeouts import Limit, format_seconds
+from zrun.decisions.hang.tracers import blame_traced
 from zrun.wire.report import Wait
 
 _BUSY_S: Final = 3.0
@@ -52,12 +53,14 @@ def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank], now
     overdue = [
         observed
         for observed in live_ranks
-        if observed.awaits_peers_or_device and observed.no_progress_s >= context.collective_wait_limit.seconds
+        if observed.awaits_peers_or_device
+        and not observed.tracer
+        and observed.no_progress_s >= context.collective_wait_limit.seconds
     ]
     if not overdue:
         return None
 
-    diagnosis = _diagnose(live_ranks, context.meeting_positions)
+    diagnosis = blame_traced(_diagnose(live_ranks, context.meeting_positions), live_ranks)
     # Only the time of the ranks that wait for the culprits counts. In a deadlock, the culprits wait for each other.
     waiting = {observed.rank for observed in diagnosis.waiting_ranks or diagnosis.culprits}
     overdue = [observed for observed in overdue if observed.rank in waiting]

@@ -60,6 +60,8 @@ def _end_or_wait(context: EventContext, incident: Incident, event: Suspected) ->
     """End the attempt if the hang is certain. Otherwise set the timer that will."""
     job = context.job
     stall = event.stall
+    if event.held_by_tracer:  # the report of its release starts the timers again
+        context.cancel_timers(PATIENCE, BUSY)
     if reason := reason_not_to_act(job, event):
         is_setting = context.spec.observe or context.spec.watchdog.on_hang == "notify"
         announce_suspicion(context, incident, f"{reason}, so no action is taken", is_aside=is_setting)
