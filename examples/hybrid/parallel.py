@@ -3,6 +3,7 @@
 import ctypes
 import hashlib
 import os
+import shutil
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -25,10 +26,20 @@ def start() -> torch.device:
         torch.cuda.set_device(device)
     else:
         device = torch.device("cpu")
+        if os.environ.get("LOCAL_RANK", "0") == "0" and (torch.cuda.device_count() or shutil.which("nvidia-smi")):
+            print(f"training on CPUs: {why_no_gpus()}", flush=True)
         if int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > 1:
             torch.set_num_threads(1)  # the ranks share the cores
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     return device
+
+
+def why_no_gpus() -> str:
+    try:
+        torch.cuda.init()
+    except (AssertionError, RuntimeError) as error:  # a CPU build of torch, or a driver that is too old for it
+        return str(error)
+    return f"each rank needs a GPU of its own, and torch sees {torch.cuda.device_count()}"
 
 
 def spread(model: HybridLM, strategy: str, wrap: str, device: torch.device) -> nn.Module:

@@ -69,6 +69,7 @@ def test_a_healthy_node_has_a_full_report_and_no_problems() -> None:
     [
         ("python", {"cuda": None}, "problem", "is a CPU build", "CUDA build"),
         ("python", {"gpus_seen": 0}, "problem", "torch sees 0 of 1 GPUs", "driver"),
+        ("python", {"cuda_error": "driver is too old"}, "problem", "start CUDA: driver is too old", "CUDA 12.8"),
         ("python", {"problem": "No module named 'torch'"}, "problem", "No module named", "import torch"),
         ("ptrace", {"scope": 3}, "note", "ptrace_scope is 3", "sysctl"),
         ("ptrace", {"works": False, "why": "Operation not permitted"}, "note", "not permitted", "SYS_PTRACE"),
@@ -132,3 +133,17 @@ def test_an_untested_version_of_a_framework_is_a_note() -> None:
     (note,) = (result for result in judge_node("a", facts) if result not in judge_node("a", WELL))
     assert note.weight is Severity.NOTE
     assert note.text.startswith("accelerate 1.100.0 is outside the versions")
+
+
+@pytest.mark.parametrize(
+    ("selected", "seen", "problems"),
+    [(2, 2, []), (2, 1, ["torch sees 1 of 2 GPUs"]), (0, 0, ["CUDA_VISIBLE_DEVICES selects none of the 8 GPU(s)"])],
+)
+def test_a_selection_of_some_gpus_is_no_problem(selected: int, seen: int, problems: list[str]) -> None:
+    facts = with_("python", gpus_seen=seen) | {"gpus": {"found": [GPU] * 8, "selected": selected}}
+    assert [one.text for one in bad(judge_node("a", facts))] == problems
+
+
+def test_a_cuda_build_on_a_node_without_gpus_is_no_problem() -> None:
+    facts = with_("python", gpus_seen=0, cuda_error="Found no NVIDIA driver") | {"gpus": {"found": []}}
+    assert bad(judge_node("a", facts)) == []

@@ -66,12 +66,35 @@ def _python(fact: Facts, all_facts: Facts) -> _Judgements:
         if library in SUPPORTED and (text := versions.describe_untested(library, str(version))):
             yield Severity.NOTE, text, versions.ADVICE
 
-    gpu_count = len((all_facts.get("gpus") or {}).get("found") or [])
-    if gpu_count and not fact.get("cuda"):
-        yield Severity.PROBLEM, f"{gpu_count} GPU(s), but the torch of {fact.get('path')} is a CPU build", _CUDA_NEEDED
-    elif gpu_count and fact.get("gpus_seen") != gpu_count:
-        text = f"torch sees {fact.get('gpus_seen')} of {gpu_count} GPUs"
+    yield from _cuda(fact, all_facts.get("gpus") or {})
+
+
+def _cuda(torch_fact: Facts, gpus: Facts) -> _Judgements:
+    """Judge whether torch can use the GPUs. `selected` counts those that CUDA_VISIBLE_DEVICES names, if it is set."""
+    gpu_count = len(gpus.get("found") or [])
+    selected = gpus.get("selected", gpu_count)
+    seen = torch_fact.get("gpus_seen")
+    if gpu_count and not torch_fact.get("cuda"):
+        text = f"{gpu_count} GPU(s), but the torch of {torch_fact.get('path')} is a CPU build"
+        yield Severity.PROBLEM, text, _CUDA_NEEDED
+    elif gpu_count and not selected:
+        yield (
+            Severity.PROBLEM,
+            f"CUDA_VISIBLE_DEVICES selects none of the {gpu_count} GPU(s)",
+            "correct it, or unset it",
+        )
+    elif (gpu_count or seen) and (error := torch_fact.get("cuda_error")):
+        yield Severity.PROBLEM, f"torch cannot start CUDA: {error}", hint_for_cuda(torch_fact)
+    elif gpu_count and seen != selected:
+        text = f"torch sees {seen} of {selected} GPUs"
         yield Severity.PROBLEM, text, "check CUDA_VISIBLE_DEVICES, and that the driver supports torch's CUDA version"
+
+
+def hint_for_cuda(torch_fact: Facts) -> str:
+    """Return the remedy for a torch that can use no GPU."""
+    if cuda := torch_fact.get("cuda"):
+        return f"use a GPU node whose driver supports CUDA {cuda} (see nvidia-smi), or a torch for an older CUDA"
+    return "run this on a GPU node, with a CUDA build of torch"
 
 
 def _system(fact: Facts, _: Facts) -> _Judgements:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from zrun.agent.host import kernel_tables, vitals
 from zrun.agent.host.gpu_monitor import read_once
+from zrun.agent.host.gpus import VISIBLE_DEVICES
 from zrun.agent.host.health_command import run_health_command
 from zrun.agent.launch.disk_probe import probe_directory
 from zrun.agent.launch.torchrun import SHM
@@ -42,6 +43,13 @@ try:
         found["nccl"] = ".".join(map(str, torch.cuda.nccl.version()))
 except Exception as error:
     found["problem"] = f"{type(error).__name__}: {error}"
+if found.get("cuda"):
+    # The count above is NVML's, which answers with any driver. This starts CUDA itself, but creates no context.
+    try:
+        torch.cuda.init()
+        found["gpus_seen"] = torch.cuda.device_count()
+    except Exception as error:
+        found["cuda_error"] = str(error).strip().partition("\\n")[0] or type(error).__name__
 print("zrun-facts", json.dumps(found))
 """
 # Our name for each fact about a GPU, and nvidia-smi's.
@@ -165,7 +173,10 @@ def _gpus() -> dict[str, Any]:
     if process.returncode:
         return {"found": [], "problem": (process.stdout or process.stderr).strip()[:300]}
     rows = [[cell.strip() for cell in line.split(",")] for line in process.stdout.splitlines() if line.strip()]
-    return {"found": [dict(zip(_GPU_FIELDS, row, strict=True)) for row in rows if len(row) == len(_GPU_FIELDS)]}
+    gpus = [dict(zip(_GPU_FIELDS, row, strict=True)) for row in rows if len(row) == len(_GPU_FIELDS)]
+    if VISIBLE_DEVICES in env.snapshot():
+        return {"found": gpus, "selected": vitals.gpu_count()}
+    return {"found": gpus}
 
 
 def ptrace_facts() -> dict[str, Any]:

@@ -24,7 +24,7 @@ from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.interpreters import default_python
 from zrun.doctor import hooks
-from zrun.doctor.node import judge_node
+from zrun.doctor.node import hint_for_cuda, judge_node
 from zrun.doctor.nodes import compare_nodes, judge_node_check
 from zrun.doctor.report import FILE_NAME, Anonymizer, format_report
 from zrun.doctor.result import CheckResult, Severity
@@ -173,7 +173,7 @@ def _check_gpus(job: "JobSpec | None", folder: str, overrides: tuple[str, ...], 
         gpus, error = gpu_runs.find_gpus()
         if not gpus:
             text = f"the job's torch finds no GPU that it can use with NCCL{f': {error}' if error else ''}"
-            add([CheckResult("gpus", Severity.PROBLEM, text, "run this on a GPU node, with a CUDA build of torch")])
+            add([CheckResult("gpus", Severity.PROBLEM, text, hint_for_cuda(facts["python"]))])
         else:
             if not as_json:
                 console.put(f"\ntraining on {len(gpus)} GPU{'s' * (len(gpus) > 1)}, which takes about two minutes")
