@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.ipc.rows import RankRow
 from zrun.core.ipc.time_account import Account, unpack_accounts
 from zrun.decisions.events import StragglersChanged
@@ -71,7 +72,7 @@ def check_stragglers(
     new_stragglers = straggler_detector.update_stragglers(
         rows,
         nodes,
-        lambda node: cluster.node_table.nodes[node].vitals.throttled_gpus,
+        lambda node: _throttled_gpus(cluster.node_table.nodes[node], job.id),
         lambda: unpack_accounts(b"".join(report.accounts for report in reports)),
     )
 
@@ -93,3 +94,10 @@ def report_findings(cluster: Cluster, job: JobRecord, attempt: int, findings: It
     for event in job.event_summary.new_findings(attempt, findings):
         redacted = replace(event.finding, text=redact(event.finding.text), evidence=redact(event.finding.evidence))
         cluster.emit(job.id, replace(event, finding=redacted))
+
+
+def _throttled_gpus(node_entry: NodeEntry, job: str) -> dict[str, str]:
+    """Return why the driver slows down each GPU that the job's ranks can see, by its index."""
+    report = node_entry.job(job)
+    hidden = {str(index) for index in report.hidden_gpus} if report is not None else set()
+    return {index: why for index, why in node_entry.vitals.throttled_gpus.items() if index not in hidden}

@@ -367,6 +367,12 @@ class JobReport(msgspec.Struct, frozen=True):
     tracers: dict[str, str] = {}
     """rank -> the debugger or profiler that holds it stopped. Its row has state T, as after a signal."""
 
+    # The job's part of the node's hardware
+    hidden_gpus: list[int] = []
+    """The GPUs among the node's readings that the ranks cannot see."""
+    hardware_problem: str = ""
+    """If there are `hidden_gpus`, this replaces the one in Vitals."""
+
     # The script's own cleanup
     blocks: BlockStatus = NO_BLOCKS
     cleanup_cut: str = ""

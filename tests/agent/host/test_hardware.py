@@ -8,7 +8,7 @@ from tests.agent.host.fake_nvml import install_fake_nvml
 from zrun.agent.host import gpu_monitor, health_command
 from zrun.agent.host.gpu_monitor import GpuMonitor, read_once
 from zrun.agent.host.hardware import HardwareMonitor
-from zrun.wire.report import GpuReading, Vitals
+from zrun.wire.report import Doing, GpuReading, JobReport, Vitals
 
 needs_compiler = pytest.mark.system("g++")
 
@@ -72,6 +72,29 @@ def test_hidden_gpus_are_ignored(set_gpu, monkeypatch, selection):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", selection)
     set_gpu("remap", 1)
     assert read_once().gpus == (GpuReading(0, 0.9, 0, 80 << 30),)
+
+
+@needs_compiler
+@pytest.mark.parametrize(
+    ("selection", "hidden", "problem"),
+    [
+        ("0", [1], ""),
+        ("GPU-0a", [1], ""),
+        ("", [0, 1], ""),
+        ("1", [0], "GPU 1: row remapping failed"),
+        (None, [], ""),
+        ("MIG-3c", [], ""),
+    ],
+)
+def test_a_job_is_judged_by_the_gpus_that_its_ranks_see(set_gpu, selection, hidden, problem):
+    set_gpu("remap", 1)
+    monitor = HardwareMonitor(lambda: None)
+    monitor.gpu_monitor = GpuMonitor(lambda: None)
+    monitor.gpu_monitor.sample = read_once()
+    report = monitor.add_to_job(JobReport(Doing.RUNNING, 1, 1), selection)
+    assert (report.hidden_gpus, report.hardware_problem) == (hidden, problem)
+    assert sorted([*monitor.gpu_monitor.memory_used(selection), *hidden]) == [0, 1]
+    assert monitor.add_to(Vitals()).hardware_problem == "GPU 1: row remapping failed"
 
 
 @needs_compiler

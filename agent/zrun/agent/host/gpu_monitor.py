@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from zrun.agent.host.children import child_process, output_lines
+from zrun.agent.host.gpus import is_selected
 from zrun.core.interpreters import own_command
 from zrun.wire.report import GpuReading
 
@@ -29,6 +30,14 @@ class GpuSample(msgspec.Struct, frozen=True):
     problem: str = ""
     throttled: dict[str, str] = {}
     """Why the driver has lowered a GPU's clock, by the GPU's index."""
+    uuids: dict[int, str] = {}
+
+    def seen_with(self, selection: str | None) -> "GpuSample":
+        """Return the readings of the GPUs that this value of CUDA_VISIBLE_DEVICES leaves visible."""
+        if "MIG-" in (selection or ""):  # the instance may be a part of any of them
+            return self
+        gpus = tuple(gpu for gpu in self.gpus if is_selected(selection, gpu.index, self.uuids.get(gpu.index, "")))
+        return msgspec.structs.replace(self, gpus=gpus)
 
     @property
     def problems(self) -> list[str]:
@@ -80,8 +89,8 @@ class GpuMonitor:
             self._requests.write(b"\n")
             await self._answered.wait()
 
-    def memory_used(self) -> dict[int, int]:
-        return {gpu.index: gpu.memory_used_bytes for gpu in self.sample.gpus}
+    def memory_used(self, selection: str | None = None) -> dict[int, int]:
+        return {gpu.index: gpu.memory_used_bytes for gpu in self.sample.seen_with(selection).gpus}
 
     async def wait_for_release(self, baseline: Mapping[int, int]) -> list[int]:
         """Wait until each GPU's used memory is back near its `baseline`, in bytes. Return the GPUs that time out."""

@@ -70,6 +70,14 @@ def count_visible(listing: Sequence[str], selection: str | None) -> int:
     return len(selected)
 
 
+def is_selected(selection: str | None, index: int, uuid: str) -> bool:
+    """Whether CUDA_VISIBLE_DEVICES is unset, or names the GPU by its index or the start of its UUID (`GPU-8f6d`)."""
+    if selection is None:
+        return True
+    entries = [entry.strip() for entry in selection.split(",")]
+    return str(index) in entries or any(entry.startswith("GPU-") and uuid.startswith(entry) for entry in entries)
+
+
 def has_device_files() -> bool:
     """Whether this node may have an accelerator. Without one, importing torch to ask would only delay the job."""
     return any(any(DEV.glob(pattern)) for pattern in _DEVICE_FILES)

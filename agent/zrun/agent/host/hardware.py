@@ -11,7 +11,7 @@ from zrun.agent.host.container_memory import ContainerMemory
 from zrun.agent.host.gpu_monitor import GpuMonitor, GpuSample
 from zrun.agent.host.health_command import HealthCommand
 from zrun.core import env
-from zrun.wire.report import Vitals
+from zrun.wire.report import JobReport, Vitals
 
 
 class HardwareMonitor:
@@ -29,7 +29,7 @@ class HardwareMonitor:
     def add_to(self, vitals: Vitals) -> Vitals:
         """Return `vitals` with the latest results of the checks."""
         sample = self.gpu_monitor.sample if self.gpu_monitor else GpuSample()
-        problem = "; ".join(filter(None, [*sample.problems, self.command.problem]))
+        problem = self._describe_problems(sample)
         return replace(
             vitals,
             unfit=problem or vitals.unfit,
@@ -38,3 +38,15 @@ class HardwareMonitor:
             throttled_gpus=sample.throttled,
             near_memory_limit=self.container.near_limit(time.monotonic()),
         )
+
+    def add_to_job(self, report: JobReport, selection: str | None) -> JobReport:
+        """Return a job's report with what differs for ranks whose CUDA_VISIBLE_DEVICES is `selection`."""
+        sample = self.gpu_monitor.sample if self.gpu_monitor else GpuSample()
+        seen = sample.seen_with(selection)
+        hidden_gpus = [gpu.index for gpu in sample.gpus if gpu not in seen.gpus]
+        if not hidden_gpus:
+            return report
+        return replace(report, hidden_gpus=hidden_gpus, hardware_problem=self._describe_problems(seen))
+
+    def _describe_problems(self, sample: GpuSample) -> str:
+        return "; ".join(filter(None, [*sample.problems, self.command.problem]))

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import pynvml as nvml
 
-from zrun.agent.host.gpus import VISIBLE_DEVICES
+from zrun.agent.host.gpus import VISIBLE_DEVICES, is_selected
 from zrun.core import env
 
 HARDWARE_XIDS: Final = {
@@ -92,7 +92,10 @@ class GpuReader:
 
     def __init__(self) -> None:
         nvml.nvmlInit()
-        self._indices = [index for index in range(nvml.nvmlDeviceGetCount()) if _is_visible(index)]
+        self.uuids = {index: _read_uuid(index) for index in range(nvml.nvmlDeviceGetCount())}
+        """Read once, because a GPU that is lost later no longer tells."""
+        selection = env.snapshot().get(VISIBLE_DEVICES)
+        self._indices = [index for index, uuid in self.uuids.items() if is_selected(selection, index, uuid)]
         self._events = _query(nvml.nvmlEventSetCreate)
         self._by_address: dict[int | None, int] = {}
         """Each GPU's index, by the address of its handle. An event names its GPU only by a handle."""
@@ -184,17 +187,11 @@ def _find_throttling(handle: Any) -> str:
     return f"{reason}, {clock} of {top_clock} MHz" if reason and clock and top_clock else reason
 
 
-def _is_visible(index: int) -> bool:
-    """Whether CUDA_VISIBLE_DEVICES is unset, or names the GPU by its index or the start of its UUID (`GPU-8f6d`)."""
-    selection = env.snapshot().get(VISIBLE_DEVICES)
-    entries = [entry.strip() for entry in (selection or "").split(",")]
-    if selection is None or str(index) in entries:
-        return True
+def _read_uuid(index: int) -> str:
     try:
-        uuid = nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index))
+        return str(nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)))
     except nvml.NVMLError:
-        return False
-    return any(entry.startswith("GPU-") and uuid.startswith(entry) for entry in entries)
+        return ""
 
 
 def main() -> None:
@@ -210,7 +207,8 @@ def main() -> None:
         if stdin_is_readable and not os.read(0, 4096):
             return  # stdin has closed
         if reader.poll_events() or stdin_is_readable:
-            print(json.dumps({"gpus": reader.read(), "throttled": reader.read_throttling()}), flush=True)
+            sample = {"gpus": reader.read(), "throttled": reader.read_throttling(), "uuids": reader.uuids}
+            print(json.dumps(sample), flush=True)
 
 
 if __name__ == "__main__":

@@ -178,12 +178,7 @@ class Launcher:
         if gpu_monitor is not None:
             for index in await gpu_monitor.wait_for_release(self._gpu_baseline):
                 job.warn(f"GPU {index} on {job.node} has less free memory than before the previous attempt")
-            # `index` is the GPU's number in nvidia-smi, whereas `plan.devices` counts positions among the agent's GPUs.
-            self._gpu_baseline = {
-                index: used_memory
-                for position, (index, used_memory) in enumerate(gpu_monitor.memory_used().items())
-                if plan.devices is None or position in plan.devices
-            }
+            self._gpu_baseline = gpu_monitor.memory_used(self.select_gpus(plan))
         job.feed(e.GpusReady(plan.attempt))
 
     # --- step 3: shared storage and the network
@@ -302,6 +297,16 @@ class Launcher:
     def _submitted_env(self) -> dict[str, str]:
         """The submitter's variables, without those that the setup commands have unset."""
         return self._job.setup_markers.environment_of(self._job.submitted_spec).without_removed(self._job.config.env)
+
+    def select_gpus(self, plan: LaunchPlan | None) -> str | None:
+        """Return the ranks' CUDA_VISIBLE_DEVICES, or None if they get none."""
+        if plan is None or plan.devices is None:
+            return torchrun.device_selection(self._job.spec, self._submitted_env)
+        try:
+            given = select((VISIBLE_DEVICES,)).get(VISIBLE_DEVICES, "")
+            return torchrun.visible_devices_env(plan.devices, given)[VISIBLE_DEVICES]
+        except LaunchError:  # the ranks' start reports this
+            return None
 
     @property
     def _visible_gpus(self) -> int:

@@ -261,6 +261,8 @@ class JobRunner(Job):
             mirrored_step=self.mirrored_step,
         )
 
+        if self._hardware.gpu_monitor is not None:
+            report = self._hardware.add_to_job(report, self._launcher.select_gpus(self.machine.state.record.plan))
         if self._restart_undo.is_running:  # the job is not over until its files are back
             report = msgspec.structs.replace(report, doing=Doing.STOPPING)
 

@@ -109,7 +109,7 @@ def _node_heard_event(job: str, node_entry: NodeEntry, report: JobReport, device
         labels=node_entry.report.labels if node_entry.report else {},
         networks=node_entry.report.networks if node_entry.report else {},
         common=report.common,
-        hardware_problem=node_entry.vitals.hardware_problem[:300],
+        hardware_problem=(report if report.hidden_gpus else node_entry.vitals).hardware_problem[:300],
         near_memory_limit=node_entry.vitals.near_memory_limit,
         unwatched=report.unwatched,
         blocks=report.blocks,
