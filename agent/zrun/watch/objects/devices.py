@@ -55,7 +55,9 @@ def bind_thread(device: torch.device) -> None:
     if device.type != "cuda":
         return
     if torch.version.hip:
-        set_capture_mode = ctypes.CDLL("libamdhip64.so").hipThreadExchangeStreamCaptureMode
+        # The runtime's file name varies, and the system may have a second one. A lookup in torch's own extension
+        # searches the libraries that it is linked with.
+        set_capture_mode = ctypes.CDLL(torch._C.__file__).hipThreadExchangeStreamCaptureMode  # noqa: SLF001
     else:
         set_capture_mode = ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
     if code := set_capture_mode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))):
