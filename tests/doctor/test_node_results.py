@@ -147,3 +147,8 @@ def test_a_selection_of_some_gpus_is_no_problem(selected: int, seen: int, proble
 def test_a_cuda_build_on_a_node_without_gpus_is_no_problem() -> None:
     facts = with_("python", gpus_seen=0, cuda_error="Found no NVIDIA driver") | {"gpus": {"found": []}}
     assert bad(judge_node("a", facts)) == []
+
+
+def test_gpus_whose_health_cannot_be_read_are_a_warning() -> None:
+    [found] = bad(judge_node("a", WELL | {"hardware": {"faults": [], "unchecked": "not checked"}}))
+    assert (found.weight, found.text) == (Severity.WARNING, "not checked")

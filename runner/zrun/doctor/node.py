@@ -221,6 +221,8 @@ def _gpus(fact: Facts, _: Facts) -> _Judgements:
 def _hardware(fact: Facts, _: Facts) -> _Judgements:
     for fault in fact.get("faults", ()):
         yield Severity.PROBLEM, fault, "reboot the node; if the problem remains, take it out of service"
+    if unchecked := fact.get("unchecked"):
+        yield Severity.WARNING, unchecked, "`python -m zrun.agent.host.nvml_reader` shows the whole error"
 
 
 _CHECKS: Final[dict[str, Callable[[Facts, Facts], _Judgements]]] = {

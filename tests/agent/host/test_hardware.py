@@ -1,6 +1,7 @@
 """GPU health through the real nvidia-ml-py and a fake driver library, and the site's health command."""
 
 import asyncio
+import sys
 
 import pytest
 from tests.agent.host.fake_nvml import install_fake_nvml
@@ -186,3 +187,22 @@ def test_throttling_is_reported_unless_it_is_usual_for_a_busy_or_idle_gpu(set_gp
     set_gpu("clock", clock)
     sample = gpu_monitor.read_once()
     assert (sample.throttled, sample.problems) == ({"1": throttled} if throttled else {}, [])
+
+
+def test_a_reader_that_an_old_pynvml_breaks_is_reported_but_is_no_fault(tmp_path, monkeypatch):
+    (tmp_path / "pynvml-11.5.3.dist-info").mkdir()
+    (tmp_path / "pynvml-11.5.3.dist-info/METADATA").write_text("Name: pynvml\nVersion: 11.5.3\n")
+    (tmp_path / "pynvml.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr(gpu_monitor, "READER", (sys.executable, "-m", "zrun.agent.host.nvml_reader"))
+    sample = read_once()
+    assert "is not checked: AttributeError" in sample.reader_failure
+    assert "pynvml 11.5.3 hides nvidia-ml-py" in sample.reader_failure
+    assert sample.problems == []
+
+    async def scenario(monitor, _changed):
+        while monitor.sample != sample:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    monitored(GpuMonitor, scenario)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import importlib.metadata
 import subprocess
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -11,6 +12,7 @@ import msgspec
 from zrun.agent.host.children import child_process, output_lines
 from zrun.agent.host.gpus import is_selected
 from zrun.core.interpreters import own_command
+from zrun.core.support import is_older_version
 from zrun.wire.report import GpuReading
 
 READER: Final = tuple(own_command("zrun.agent.host.nvml_reader"))
@@ -31,6 +33,8 @@ class GpuSample(msgspec.Struct, frozen=True):
     throttled: dict[str, str] = {}
     """Why the driver has lowered a GPU's clock, by the GPU's index."""
     uuids: dict[int, str] = {}
+    reader_failure: str = ""
+    """Why there are no readings, if the reader has failed before its first. That says nothing about the GPUs."""
 
     def seen_with(self, selection: str | None) -> "GpuSample":
         """Return the readings of the GPUs that this value of CUDA_VISIBLE_DEVICES leaves visible."""
@@ -48,7 +52,20 @@ class GpuSample(msgspec.Struct, frozen=True):
 def read_once() -> GpuSample:
     """Take one sample, blocking. Raises subprocess.TimeoutExpired."""
     process = subprocess.run(READER, input="\n", capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    return next(filter(None, map(_parse, process.stdout.splitlines())), GpuSample())
+    sample = next(filter(None, map(_parse, process.stdout.splitlines())), None)
+    return sample or _without_readings(process.stderr.strip().rpartition("\n")[2])
+
+
+def _without_readings(last_line: str) -> GpuSample:
+    """Describe a reader that has ended with this line, and without any sample."""
+    if not last_line:
+        return GpuSample()
+    failure = f"the GPUs' health is not checked: {last_line[:300]}"
+    # Before version 12, this package has its own module `pynvml`, which hides that of nvidia-ml-py.
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        if is_older_version(version := importlib.metadata.version("pynvml"), "12.0"):
+            failure += f"; pynvml {version} hides nvidia-ml-py, so upgrade it, or install zrun apart"
+    return GpuSample(reader_failure=failure)
 
 
 def _parse(line: str) -> GpuSample | None:
@@ -74,12 +91,13 @@ class GpuMonitor:
     async def run(self) -> None:
         """Sample until cancelled. A reader that crashes says nothing about the GPUs, and is started again."""
         while True:
+            last_line = ""
             with contextlib.suppress(OSError):
                 async with child_process(READER, stdin=subprocess.PIPE) as child:
-                    await self._follow(child)
+                    last_line = await self._follow(child)
             # The reader has ended. Its readings would go stale, but a known problem must stay visible.
             if not self.sample.problems:
-                self._publish(GpuSample())
+                self._publish(_without_readings(last_line))
             await asyncio.sleep(RESPAWN_S)
 
     async def refresh(self) -> None:
@@ -108,18 +126,24 @@ class GpuMonitor:
                     await asyncio.sleep(_RELEASE_POLL_S)
         return occupied_gpus
 
-    async def _follow(self, child: asyncio.subprocess.Process) -> None:
+    async def _follow(self, child: asyncio.subprocess.Process) -> str:
+        """Publish the reader's samples until it ends. If it gives none, return its last line."""
+        last_line = ""
+        has_answered = False
         self._requests = child.stdin
         asking = asyncio.create_task(self._ask_periodically())
         try:
             async for line in output_lines(child):
+                last_line = line
                 if (sample := _parse(line)) is not None:
+                    has_answered = True
                     self._publish(sample)
                     self._answered.set()
         finally:
             asking.cancel()
             self._requests = None
             self._answered.set()  # wakes anyone who waits in `refresh`
+        return "" if has_answered else last_line
 
     async def _ask_periodically(self) -> None:
         """A stuck reader is kept: it may be unkillable, and a replacement would block in the same call."""

@@ -93,6 +93,7 @@ class JobRunner(Job):
 
         self._events: deque[e.NodeEvent] = deque()
         self._feeding = False
+        self._has_warned_of_gpus = False
         self._polled_at = time.monotonic()
         self._urgent_fields: tuple[object, ...] = ()
         """The last seen values of the parts of the state whose change must be reported at once."""
@@ -168,6 +169,7 @@ class JobRunner(Job):
         state = self.machine.state
         self.storage.poll()
         self._restart_undo.poll()
+        self._warn_of_unchecked_gpus()
 
         if attempt is not None and state.doing != Doing.IDLE:
             self._poll_attempt(attempt)
@@ -176,6 +178,12 @@ class JobRunner(Job):
         # For a moment after a failure, the machine awaits the other ranks' errors, until a TimeUp ends that wait.
         if (due is not None and time.monotonic() >= due) or not state.are_failures_settled:
             self.feed(e.TimeUp())
+
+    def _warn_of_unchecked_gpus(self) -> None:
+        gpu_monitor = self._hardware.gpu_monitor
+        if gpu_monitor is not None and gpu_monitor.sample.reader_failure and not self._has_warned_of_gpus:
+            self._has_warned_of_gpus = True
+            self.warn(f"on {self.node}, {gpu_monitor.sample.reader_failure}")
 
     def _poll_attempt(self, attempt: Attempt) -> None:
         """Read the ranks' output, activity, events and heartbeats."""

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.agent.host import kernel_tables, vitals
-from zrun.agent.host.gpu_monitor import read_once
+from zrun.agent.host.gpu_monitor import GpuSample, read_once
 from zrun.agent.host.gpus import VISIBLE_DEVICES
 from zrun.agent.host.health_command import run_health_command
 from zrun.agent.launch.disk_probe import probe_directory
@@ -149,12 +149,13 @@ def _ports() -> dict[str, Any]:
 
 
 def _hardware() -> dict[str, Any]:
-    faults = read_once().problems if shutil.which("nvidia-smi") else []
+    sample = read_once() if shutil.which("nvidia-smi") else GpuSample()
+    faults = sample.problems
     if command := env.get(env.HEALTH_COMMAND):
         problem = asyncio.run(run_health_command(command))
         if problem:
             faults.append(problem)
-    return {"faults": faults}
+    return {"faults": faults, "unchecked": sample.reader_failure}
 
 
 def _gpus() -> dict[str, Any]:
