@@ -10,7 +10,7 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -20,6 +20,9 @@ from zrun.cli.task_exit import record_exit
 from zrun.core import env, stdio, support
 from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 from zrun.core.interpreters import is_installed_apart, own_command, training_folders
+
+_STARTING_COMMANDS: Final = frozenset({"run", "launch", "resume", "agent", "coordinator", "doctor", "drill"})
+"""Only these check zrun's dependencies, which takes too long for the light commands."""
 
 
 class LazyCommands(click.Group):
@@ -44,6 +47,12 @@ class LazyCommands(click.Group):
             similar_names = difflib.get_close_matches(args[0], [*COMMANDS, *ALIASES], 1)
             hint = f"did you mean `zrun {similar_names[0]}`?" if similar_names else "`zrun --help` lists the commands"
             raise UsageError(f"{args[0]!r} is not a command of zrun, a file or a program on the PATH", hint)
+        # This comes before the command's imports, which an old dependency may break.
+        if not ctx.resilient_parsing and ALIASES.get(args[0], args[0]) in _STARTING_COMMANDS:
+            from zrun.cli.dependencies import describe_downgrades
+
+            if downgrades := describe_downgrades():
+                console.say(f"zrun: warning: {downgrades}")
         return super().resolve_command(ctx, args)
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
