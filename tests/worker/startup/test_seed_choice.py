@@ -2,9 +2,12 @@
 
 import json
 import os
-from unittest.mock import MagicMock, patch
+import random
+from unittest.mock import patch
 
+import numpy as np
 import pytest
+import torch
 
 from zrun.core import env
 from zrun.core.errors import UnreadableError
@@ -17,6 +20,7 @@ from zrun.state.components.progress import Progress
 from zrun.state.session.run_seed import RunSeed
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.worker.startup.seed_choice import SeedChoice
 
 DISTRIBUTED = "import torch.distributed as dist"
@@ -169,16 +173,37 @@ def test_a_task_keeps_its_seed_in_the_joined_job(begin, seed, tmp_path, is_for_a
     assert seed("joined", is_for_api, source=DISTRIBUTED, own_job="task", world_size=2) == expected
 
 
-def test_a_session_ends_an_attempt_that_has_missed_the_saved_seed_but_not_the_next(seed, tmp_path):
-    def restore():
-        context = MagicMock(settings=RankSettings(has_own_seed=True))
-        RunSeed(context).choose(Consensus(0, 1), Progress(10, start_seed=5))
+def restore(set_up):
+    """Run a script's `set_up` on zrun's seeds, and then have its Session find a state with the start seed 5."""
+    context = RankContext(0, 1, 1, RankSettings(has_own_seed=True))
+    for name, seed_one in (("random", random.seed), ("numpy.random", np.random.seed), ("torch", torch.manual_seed)):
+        seed_one(1)
+        context.part(SetUpSeeds).record(name, 1)
+    set_up()
+    RunSeed(context).choose(Consensus(0, 1), Progress(10, start_seed=5))
 
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        lambda: torch.randperm(9),
+        lambda: (torch.manual_seed(2), random.random()),
+        lambda: (torch.manual_seed(2), np.random.rand()),  # noqa: NPY002
+    ],
+    ids=["torch", "python", "numpy"],
+)
+def test_a_session_ends_an_attempt_that_has_missed_the_saved_seed_but_not_the_next(seed, tmp_path, set_up):
     seed("b", resume=str(tmp_path / "not-mounted-yet"))
     with pytest.raises(UnreadableError, match="a random split may differ"):
-        restore()
+        restore(set_up)
     assert seed("b", resume=str(tmp_path / "not-mounted-yet")) == 5
-    restore()
+    restore(set_up)
+
+
+def test_a_script_with_its_own_seed_goes_on_although_it_has_missed_the_saved_one(seed, tmp_path):
+    own_seed = seed("b", resume=str(tmp_path / "not-mounted-yet"))
+    restore(lambda: (torch.manual_seed(2), torch.randperm(9)))
+    assert seed("b", resume=str(tmp_path / "not-mounted-yet")) == own_seed
 
 
 def test_the_records_are_written_in_their_first_format(seed, tmp_path):

@@ -18,6 +18,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint import start_seed
 from zrun.state.components.imported import IMPORTED
 from zrun.state.components.progress import Progress
+from zrun.watch.objects.global_states import numpy_random
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
@@ -48,14 +49,18 @@ class RunSeed:
                 self._require_saved_start(ranks, saved.start_seed)
 
     def _require_saved_start(self, ranks: Consensus, saved_seed: int | None) -> None:
-        """End the attempt if the script has not begun with the seed of the saved state. Collective.
+        """End the attempt if the set-up may have drawn from another seed than that of the saved state. Collective.
 
         That happens if a rank could not read the checkpoint before the script. The next attempt finds the seed in the
         run's directory, so this cannot repeat.
         """
         seed = start_seed.current()
+        differs = seed is not None and saved_seed is not None and seed != saved_seed
+        if not ranks.on_any_rank(differs and self._context.part(SetUpSeeds).may_have_been_used(torch, numpy_random())):
+            return
+
         is_recorded = False
-        if seed is not None and saved_seed is not None and seed != saved_seed:
+        if differs and saved_seed is not None:
             try:
                 start_seed.write(RunFolder(Path(env.get(env.RUN_DIR))), saved_seed)
                 is_recorded = True
@@ -66,8 +71,8 @@ class RunSeed:
                 )
         if ranks.on_any_rank(is_recorded):
             raise UnreadableError(
-                "the seed of the saved state was not known when the script began, so a random split may differ",
-                hint="nothing is lost; the next attempt begins with that seed",
+                "the checkpoint's seed could not be read before the script began, so a random split may differ",
+                hint="nothing is lost; a restart or `zrun resume` begins with that seed",
             )
 
     def mention_default(self, saved: Progress | None) -> None:

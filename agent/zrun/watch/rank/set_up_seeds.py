@@ -50,6 +50,17 @@ class SetUpSeeds:
         """Whether this generator of torch, for the CPU or a device, has its seed from zrun."""
         return generator.initial_seed() == self.seeds.get("torch") and not self._script_repeated_seed
 
+    def may_have_been_used(self, torch: Any, numpy_random: Any) -> bool:
+        """Whether torch still has zrun's seed, or the script has drawn from the one that Python or NumPy has got."""
+        if self.has_torch_seed(torch.default_generator):
+            return True
+        if self.has_python_seed() and random.getstate() != random.Random(self.seeds["random"]).getstate():  # noqa: S311
+            return True
+        if numpy_random is None or not self.has_numpy_seed(numpy_random):
+            return False
+        unused_state = numpy_random.RandomState(self.seeds["numpy.random"]).get_state()
+        return bytes(numpy_random.get_state()[1]) != bytes(unused_state[1])
+
     def has_python_seed(self) -> bool:
         if "random" not in self.seeds:
             return False
