@@ -62,7 +62,7 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     if has_new_facts(journaled.stall, event.stall):
         return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    details = ("own_code", "side_lines", "held_by_tracer")
+    details = ("own_code", "side_lines", "held_by_tracer", "outside_save")
     return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, *details))
 
 

@@ -329,6 +329,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The pipeline stages of the first suspect."""
     held_by_tracer: str = ""
     """`gdb (pid 123) has paused rank 1`, while that lasts. Only the collective timeout then ends the attempt."""
+    outside_save: bool = False
+    """No save is under way that could still finish. It is false if that is unknown, as in releases up to 0.10.0."""
 
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):

@@ -131,4 +131,5 @@ def _headline(stall: StallStatus) -> str:
 def _offer_restart(stall: StallStatus, job: str) -> str:
     if stall["activity"] in _WORK:
         return ""
-    return f"; `zrun restart {job}` {'does so' if stall['restarts'] else 'restarts the job'} now"
+    when = "now" if stall["restart_skips_save"] else "after a wait for a save"
+    return f"; `zrun restart {job}` {'does so' if stall['restarts'] else 'restarts the job'} {when}"

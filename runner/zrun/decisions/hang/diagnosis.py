@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from zrun.core.ipc.group_position import POINT_TO_POINT, GroupPosition
+from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.hang.collective_names import name_collective
 from zrun.decisions.hang.stall_terms import NAMED_AFTER_S
@@ -76,6 +77,11 @@ class ObservedRank:
     def is_certainly_blocked(self) -> bool:
         """It certainly runs none of the script's code: it is in a meeting, or in a call of a blocking collective."""
         return self.row.is_in_meeting or any(position.is_caller_blocked for position in self.group_positions)
+
+    @property
+    def may_be_saving(self) -> bool:
+        """Whether its phase or its stack shows a save. A host that spins for its device also counts as AT_WORK."""
+        return self.row.phase is Phase.SAVE or (RowFlag.AT_WORK in self.row.flags and not self.device_stalled)
 
     @property
     def records_collectives(self) -> bool:

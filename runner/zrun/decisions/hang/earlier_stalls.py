@@ -21,12 +21,13 @@ _WAITS_AT_PLACE_S: Final = (0.0, 1800.0, 5400.0)
 
 
 def ended_without_proof(job: Job) -> list[tuple[Incident, Suspected]]:
-    """Return the incidents in which an attempt was ended for a stall without proof, each with its last report."""
+    """Return the incidents in which zrun has ended an attempt for a stall without proof, each with its last report."""
     return [
         (incident, incident.suspected)
         for incident in job.incidents
         if incident.fault is FaultClass.HANG
         and not incident.suspicion
+        and not incident.ended_on_request
         and incident.suspected is not None
         and not incident.suspected.provable
     ]

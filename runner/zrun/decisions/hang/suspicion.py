@@ -77,7 +77,7 @@ class Suspicion:
         same_suspects = self.culprits == earlier.culprits and new.provable is old.provable
         activity_changed = (new.busy, new.on_purpose) != (old.busy, old.on_purpose)
         slowness_changed = (new.kind == "slow") is not (old.kind == "slow")
-        return same_suspects and (activity_changed or slowness_changed)
+        return same_suspects and (activity_changed or slowness_changed or new.outside_save != old.outside_save)
 
     def has_progressed(self, live_ranks: Mapping[int, ObservedRank]) -> bool:
         """Return whether a suspect has progressed or been continued, or the wait after an early exit has ended."""
@@ -129,6 +129,9 @@ def build_suspicion(
     if diagnosis.kind == "mismatched":
         because = [reason for reason in because if reason not in text]
 
+    # A rank that waits for the culprits cannot finish a save that it has begun.
+    running_others = [observed for observed in diagnosis.waiting_ranks if not observed.awaits_peers_or_device]
+
     event = Suspected(
         attempt=context.attempt,
         ranks=ranks,
@@ -152,6 +155,7 @@ def build_suspicion(
         sides=list(diagnosis.one_rank_per_side),
         waiters=list_waiters(diagnosis),
         stages=list(first.pipeline_stages),
+        outside_save=not any(observed.may_be_saving for observed in [*diagnosis.culprits, *running_others]),
     )
 
     no_progress_s = {observed.rank: observed.no_progress_s for observed in diagnosis.culprits}

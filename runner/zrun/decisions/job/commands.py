@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from zrun.decisions.events import Command
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.hung_restart import plan_to_skip_save
 from zrun.decisions.job.membership.node_faults import NODE_CHECK
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.membership.silence import fence_stale_nodes
@@ -113,6 +114,7 @@ def _restart(context: EventContext, why: str) -> None:
         context.set_reason(f"{why}: skipping the backoff")
     elif job.stage in TRAINING:
         restart_gracefully(context, context.spec.stop_grace_s, why)
+        plan_to_skip_save(context)
     else:
         hint = "use resume" if job.has_ended else f"it is {job.stage}"
         context.record("command-ignored", what="restart", why=hint)

@@ -35,6 +35,7 @@ from zrun.decisions.job.recovery.bad_data import (
 )
 from zrun.decisions.job.recovery.budgets import charge_restart_budgets
 from zrun.decisions.job.recovery.decision import Decision
+from zrun.decisions.job.recovery.faults import PATIENCE
 from zrun.decisions.job.recovery.late_errors import find_unrepeated_incident
 from zrun.decisions.job.recovery.option_tries import leading_incident
 from zrun.decisions.job.recovery.restart_policy import decide
@@ -114,6 +115,13 @@ def advance_stopping(context: EventContext) -> None:
         return
 
     outcome: Outcome = "preempted" if request.what == "preempt" else "stopped"
+    if own_incident is not None and own_incident.ended_on_request and job.stage is Stage.RENEWING:
+        _close_attempt(context, attempt, "fault", own_incident)
+        context.cancel_timers(PATIENCE)
+        own_incident.decision = "restarting on request, which uses no budget"
+        context.update_incident(own_incident)
+        context.transition(Stage.RETRYING, f"{own_incident.headline}: {own_incident.decision}")
+        return
     _close_attempt(context, attempt, outcome, own_incident)
 
     stage = Stage.PREEMPTED if request.what == "preempt" else Stage.STOPPED

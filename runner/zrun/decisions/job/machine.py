@@ -86,7 +86,19 @@ from zrun.decisions.events import (
     Waits,
     WatchInterrupted,
 )
-from zrun.decisions.job import commands, end, losses, persist, progress, risks, running, start, stop, stop_hangs
+from zrun.decisions.job import (
+    commands,
+    end,
+    hung_restart,
+    losses,
+    persist,
+    progress,
+    risks,
+    running,
+    start,
+    stop,
+    stop_hangs,
+)
 from zrun.decisions.job.common_step import negotiate_common_step
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
@@ -347,6 +359,8 @@ def _handle_timer(context: EventContext, name: str) -> None:
             stop_hangs.handle_patience_expired(context)
         else:
             suspicions.handle_patience_expired(context)
+    elif name == hung_restart.SKIP_SAVE:
+        hung_restart.skip_save(context)
     elif name == start.SHORTAGE:
         why = f"placement.wait expired: {context.job.reason}"
         stop.preempt(context, None, why, reason_code=ReasonCode.WAIT_EXPIRED)

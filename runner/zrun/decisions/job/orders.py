@@ -254,6 +254,7 @@ def _ending(job: Job) -> Ending:
             stop.how,
             stop.within_s,
             stop.why,
+            keep=stop.what == "restart" and incident is not None and incident.ended_on_request,
             signal=stop.signal,
             signalled=signalled,
             hold_s=stop.hold_s,

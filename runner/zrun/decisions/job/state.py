@@ -406,6 +406,8 @@ class Incident:
     """The remaining patience, paused while the suspect is busy."""
     plan: str = ""
     """What zrun does about the suspicion, and why."""
+    ended_on_request: bool = False
+    """`zrun restart` has ended it, and no limit of zrun's; see hung_restart.py."""
 
     # The evidence, and the root cause that follows from it.
     failures: list[Failure] = field(default_factory=list)

@@ -7,6 +7,7 @@ has a `stopped_at`, the ranks may be saving. From then on, only the stop's grace
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.patience import idle_patience_s, patience_s
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.hung_restart import SKIP_SAVE, follow_suspicion
 from zrun.decisions.job.incidents.evidence import SETTLE
 from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE, force_stop
@@ -19,6 +20,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     job = context.job
     if event.attempt != job.attempt or any(node.stopped_at is not None for node in members(job)):
         return  # the report is about an earlier attempt, or the ranks may be saving
+    follow_suspicion(context, event)
     if not _is_stalled(event) or (works_after_ctrl_c(job) and not event.provable):
         context.cancel_timers(PATIENCE)
     elif event.provable or event.timed_out:
@@ -60,7 +62,7 @@ def _start_patience_timer(context: EventContext, event: Suspected | None) -> Non
 
 def cancel_fault_timers(context: EventContext) -> None:
     """As a stop begins, cancel the fault timers, except the patience timer for a rank that is suspected to hang."""
-    context.cancel_timers(BUSY, SETTLE)
+    context.cancel_timers(BUSY, SETTLE, SKIP_SAVE)
     incident = context.job.open_incident
     stop_will_save = context.job.pending_stop is not None and context.job.pending_stop.how is End.SAVE
     # A stop with a save waits for every rank, so one that already hangs would use up the whole grace period.

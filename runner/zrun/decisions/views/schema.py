@@ -567,6 +567,8 @@ class StallStatus(TypedDict):
     ends_at: str | None
     restarts: NotRequired[bool]
     """A restart will follow at `ends_at`. It is false if none will, or if zrun cannot know that yet."""
+    restart_skips_save: NotRequired[bool]
+    """`zrun restart` would end the ranks without waiting for a save."""
     why_not_ended: str | None
     hint: str | None
 

@@ -9,6 +9,7 @@ from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act
 from zrun.decisions.hang.patience import is_adaptive
 from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_terms import LINK_CHECKS
+from zrun.decisions.job.hung_restart import save_skipped_at
 from zrun.decisions.job.incidents.diagnosis import current_incident
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Job
@@ -57,6 +58,7 @@ def stall_view(
         "ends_in_s": None if ends_in_s is None else round(ends_in_s, 1),
         "ends_at": None if ends_in_s is None else format_timestamp(now_unix + ends_in_s, timespec="seconds"),
         "restarts": ends_in_s is not None and ends_in_s < time_left_s and will_restart(job, event, now),
+        "restart_skips_save": incident is not None and save_skipped_at(event) < NEVER,
         "why_not_ended": (reason or why_never(stall)) if ends_in_s is None else None,
         "hint": LINK_CHECKS if stall.in_first_collective else None,
     }

@@ -171,7 +171,7 @@ def _explain_patience(incident: Incident, verdict: Verdict) -> Verdict:
     if verdict.fault is not FaultClass.HANG or hang_report is None:
         return verdict
     # Other limits apply to a proven hang, to a collective that has timed out, and to a rank that seems to be working.
-    if hang_report.provable or hang_report.timed_out or hang_report.busy:
+    if hang_report.provable or hang_report.timed_out or hang_report.busy or incident.ended_on_request:
         return verdict
 
     reason = f"zrun waited {incident.stood_s:.0f} s for progress (watchdog.patience)"
