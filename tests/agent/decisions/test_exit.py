@@ -23,6 +23,8 @@ def kills(actions: list[a.NodeAction]) -> bool:
 def test_the_exit_timeout_counts_from_the_last_sign_of_work() -> None:
     play = Play().running()
     play.say(beats(Flag.FINISHED), exited(1, 0), beats(Flag.FINISHED, worked_at=500.0))
+    assert [type(action) for action in play.at(545.0)] == [a.Collect], "to name the rank's line"
+    assert play.say(e.CollectEnded(0)) == []
     assert play.at(559.0) == []
     assert play.machine.deadline() == 560.0
     assert [type(action) for action in play.at(560.1)] == [a.Collect]

@@ -311,17 +311,40 @@ def test_ending_an_idle_process_after_its_script_is_a_failure_only_during_a_save
 
 
 @pytest.mark.parametrize("patience_s", [None, 5.0, 3600.0])
-def test_by_default_an_idle_process_is_announced_after_a_minute_and_ended_after_ten(patience_s: float | None) -> None:
+def test_by_default_an_idle_process_is_named_within_a_minute_and_ended_after_ten(patience_s: float | None) -> None:
     play = Play()
     spec = JobSpec("toy", ["train.py"], watchdog=Watchdog(patience_s=patience_s))
     play.machine = NodeMachine("toy", "a", limits_of(spec, setup=False))
     play.running().say(e.HeartbeatsRead({rank: heartbeat(rank, flags=Flag.FINISHED) for rank in (0, 1)}))
     began = play.now
-    play.at(began + 59.0)
-    assert play.machine.state.record.warnings == []
+    assert play.at(began + 44.0) == []
+    assert [type(action) for action in play.at(began + 46.0)] == [a.Collect]
+    assert play.say(e.CollectEnded(0, {0: "train.py:25"}, calls={1: "filelock.acquire"})) == []
     assert play.at(began + 599.0) == []
-    assert "zrun ends it after 600 s" in play.machine.state.record.warnings[0]
+    [warning] = play.machine.state.record.warnings
+    assert "is idle: rank 0 at train.py:25, rank 1 at filelock.acquire; zrun ends it after 600 s" in warning
     assert [type(action) for action in play.at(began + 601.0)] == [a.Collect]
+    assert play.at(began + 602.0) == [], "the kill waits for new stacks"
+    assert [type(action) for action in play.say(e.CollectEnded(0, {0: "train.py:26"}))] == [a.KillAll]
+    assert play.machine.state.record.warnings[1].endswith("killed at train.py:26")
+
+
+def test_a_slow_upload_at_exit_is_named_once_and_left_alone_until_it_is_idle() -> None:
+    play = Play().running()
+    began = play.now
+    actions = []
+    for second in range(0, 1000, 5):
+        play.now = began + second
+        beats = {rank: heartbeat(rank, flags=Flag.FINISHED, worked_at=play.now) for rank in (0, 1)}
+        if new_actions := play.say(e.HeartbeatsRead(beats)):
+            actions += new_actions + play.say(e.CollectEnded(0, {0: "train.py:25", 1: "train.py:25"}))
+    assert [type(action) for action in actions] == [a.Collect]
+    [warning] = play.machine.state.record.warnings
+    assert "is still busy: ranks 0-1 at train.py:25" in warning
+
+    assert [type(action) for action in play.at(play.now + 31.0)] == [a.Collect]
+    play.say(e.CollectEnded(0, {0: "train.py:30", 1: "train.py:30"}))
+    assert "is idle: ranks 0-1 at train.py:30" in play.machine.state.record.warnings[1]
 
 
 def test_a_collection_is_asked_for_once_however_often_the_order_comes() -> None:

@@ -7,13 +7,16 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from zrun.agent import reporting
 from zrun.agent.decisions.rank import WorkerRecord
 from zrun.agent.decisions.state import NodeState
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
-from zrun.agent.monitor.process_sample import BUSY_IO
-from zrun.core.ipc.heartbeat import create_heartbeat, heartbeat_path
+from zrun.agent.monitor.process_sample import BUSY_IO, ProcessSample
+from zrun.core.host import procfs
+from zrun.core.ipc.heartbeat import Flag, create_heartbeat, heartbeat_path
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
 from zrun.core.ipc.rows import RankRow, RowFlag
 
@@ -105,3 +108,21 @@ def test_long_lasting_and_ordinary_pauses_are_reported_at_the_usual_rate(tmp_pat
     (tmp_path / "long").mkdir()
     node = Pausing(tmp_path / "long")
     assert node.told(until_s=60.0) == node.told(until_s=11.0)
+
+
+@pytest.mark.parametrize(
+    ("flag", "states", "is_work"),
+    [(Flag.FINISHED, "SRRS" * 20, False), (Flag.FINISHED, "R" * 20, True), (Flag.ERROR_REPORT, "SRS", True)],
+    ids=["polling", "starved", "raised"],
+)
+def test_at_exit_a_moment_in_state_r_is_no_work(tmp_path, monkeypatch, flag, states, is_work):
+    rank = Rank(tmp_path)
+    heartbeat = replace(rank.heartbeats.read()[0], flags=flag)
+    monkeypatch.setattr(rank.heartbeats._readers[0], "read", lambda: heartbeat)
+    monkeypatch.setattr(ProcessSample, "measure", lambda *_: (0.01, False))
+    stat = procfs.read_stat()
+    for tick, state in enumerate(states):
+        monkeypatch.setattr(procfs, "read_stat", lambda _pid, state=state: stat._replace(state=state))
+        rank.heartbeats.sample({0: os.getpid()}, rank.began + 0.25 * tick)
+        worked_at = rank.heartbeats.read()[0].worked_at
+    assert bool(worked_at) is is_work

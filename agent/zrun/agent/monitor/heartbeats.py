@@ -32,6 +32,8 @@ from zrun.decisions.stop_step import StopProposal
 from zrun.wire.report import Wait
 
 _NO_PROCESS: Final = "?"
+_STARVED_S: Final = 2.0
+"""A process that stays in state R for this long works, even if a crowded node gives it hardly any CPU time."""
 _STOPPED_STATES: Final = ("T", "t")
 """Stopped by a signal, and by a debugger."""
 
@@ -87,8 +89,10 @@ class HeartbeatMonitor:
 
         worker = WorkerRecord(rank, heartbeat.pid, heartbeat)
         cpu, busy_io = sample.measure(worker, now, now - moved_at(heartbeat), self.sampler, self._rank_pids)
-        # The states R and D mean that it runs, or waits for I/O.
-        if cpu >= WORKING_CPU or busy_io or sample.lingers_actively or sample.state in "RD":
+        # A loop that polls is caught in state R at times. That may only prolong the short wait for a rank that has
+        # raised. In state D, a process waits for I/O.
+        runs = sample.runnable_s >= _STARVED_S if Flag.FINISHED in heartbeat.flags else sample.state == "R"
+        if cpu >= WORKING_CPU or busy_io or sample.lingers_actively or runs or sample.state == "D":
             sample.worked_at = now
         return replace(heartbeat, worked_at=sample.worked_at)
 
@@ -189,12 +193,14 @@ class HeartbeatMonitor:
         self._rank_pids = set(pids.values())
         for rank, sample in self._samples.items():
             stat = procfs.read_stat(pids[rank]) if rank in pids else None
+            was_runnable = sample.state == "R"
             sample.state = stat.state if stat else _NO_PROCESS
             if sample.state == "t":
                 sample.tracer = sample.tracer or describe_tracer(pids[rank])
             elif sample.tracer:
                 sample.tracer = ""
                 sample.stopped_s = 0.0  # a tracer that lets go may leave it in state T for a moment
+            sample.runnable_s = sample.runnable_s + elapsed_s if was_runnable and sample.state == "R" else 0.0
             sample.stopped_s = sample.stopped_s + elapsed_s if sample.state in _STOPPED_STATES else 0.0
 
     def rows(self, workers: dict[int, WorkerRecord], now: float) -> list[RankRow]:

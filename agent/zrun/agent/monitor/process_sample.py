@@ -36,7 +36,7 @@ def time_suspended(elapsed_s: float) -> float:
 
 @dataclass(slots=True)
 class ProcessSample:
-    """The latest measurements of one rank. HeartbeatMonitor sets `state`, `stopped_s` and `worked_at`."""
+    """The latest measurements of one rank. HeartbeatMonitor sets those from `state` to `worked_at`."""
 
     totals: Totals
     """Those at the end of the last window."""
@@ -46,6 +46,8 @@ class ProcessSample:
     """How long it has been stopped."""
     tracer: str = ""
     """In state t, what holds it stopped (tracers.py)."""
+    runnable_s: float = 0.0
+    """For how long every sample has found it in state R."""
     worked_at: float = 0.0
     """When the process last showed work after its script had ended."""
 

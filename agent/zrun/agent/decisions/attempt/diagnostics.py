@@ -9,6 +9,7 @@ from typing import Final
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.actions import Collect
 from zrun.agent.decisions.state import NodeState
+from zrun.core.diagnosis.user_code import format_call
 
 COLLECT_LIMIT_S: Final = 4.0
 COLLECT_BEFORE_KILL_S: Final = 0.8
@@ -47,7 +48,9 @@ def collect_ended(state: NodeState, event: e.CollectEnded) -> None:
             worker.working = rank in event.working_ranks
     # 0 is no incident: the stacks were taken of processes that linger after their script has finished.
     if incident == 0:
-        state.record.linger_dump_done = True
+        state.record.linger_dump_done = state.record.linger_dump_requested
+        lines = {rank: format_call(line, event.calls.get(rank)) for rank, line in event.user_lines.items()}
+        state.record.linger_places = event.calls | lines
     elif incident == state.collecting_incident:  # otherwise it was given up, or replaced by a newer collection
         state.last_collected_incident = incident
         state.collecting_incident = 0

@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from zrun.agent.decisions.events import MemberJoined, RankExited
 from zrun.agent.decisions.rank import WorkerRecord
@@ -101,6 +101,10 @@ class AttemptRecord:
     """Whether stacks were requested of processes that stay alive after their script has finished."""
     linger_dump_at: float = 0.0
     linger_dump_done: bool = False
+    linger_named_as: Literal["working", "idle"] | None = None
+    """How the lingering processes were last described to the user, or will be once their stacks are there."""
+    linger_places: dict[int, str] | None = None
+    """By rank, where those stacks show them. None while the stacks are awaited."""
 
     # Requests to stop or save at a common step
     stop_proposal: StopProposal | None = None

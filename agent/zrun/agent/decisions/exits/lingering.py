@@ -1,18 +1,23 @@
 """Ends processes that *linger*: all scripts have finished, but these stay alive and show no work.
 
-After `exit_s`, the job's `watchdog.exit`, the agent dumps their stacks and then kills them.
+Their lines are named after NAMED_AFTER_S. After `exit_s`, the job's `watchdog.exit`, the agent dumps their stacks
+again and then kills them.
 """
 
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, Literal
 
 from zrun.agent.decisions.actions import Collect
+from zrun.agent.decisions.attempt.record import AttemptRecord
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
 from zrun.core.diagnosis.error_codes import LINGERING_MARKER
 from zrun.core.strings.formatting import format_ranks
-from zrun.decisions.hang.timeouts import EXIT_S
+from zrun.decisions.hang.stall_terms import NAMED_AFTER_S
 
 EVIDENCE_S: Final = 4.0
 """How long the kill of a lingering process waits for its stacks."""
+_IDLE_S: Final = 30.0
+"""Processes are called idle after this long without work."""
 
 
 def drive_lingering(state: NodeState) -> None:
@@ -22,7 +27,7 @@ def drive_lingering(state: NodeState) -> None:
     if kill_at is not None and state.now >= kill_at:
         _end_lingering(state)
     elif kill_at is not None and not record.linger_dump_requested:
-        _warn_of_lingering(state, idle_since=kill_at - state.exit_s)
+        _name_lingering(state)
 
 
 def linger_at(state: NodeState) -> float | None:
@@ -39,23 +44,53 @@ def linger_at(state: NodeState) -> float | None:
     if not all(worker.finished or worker.finished_at is not None for worker in record.workers.values()):
         return None
 
-    idle_since = max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
-    idle_since = max(idle_since, *(worker.worked_at for worker in record.living_workers))
-    deadline = idle_since + state.exit_s
+    deadline = _idle_since(record) + state.exit_s
     awaits_stacks = record.linger_dump_requested and not record.linger_dump_done
     # After a suspension the deadline is long past, until the next heartbeats move it.
     return max(deadline, record.linger_dump_at) + EVIDENCE_S if awaits_stacks else deadline
 
 
-def _warn_of_lingering(state: NodeState, idle_since: float) -> None:
-    """If the job waits longer for idle ranks than the default, EXIT_S, explain the wait once that time has passed."""
+def _finished_at(record: AttemptRecord) -> float:
+    return max(worker.finished_at or worker.ended_at or 0.0 for worker in record.workers.values())
+
+
+def _idle_since(record: AttemptRecord) -> float:
+    return max(_finished_at(record), *(worker.worked_at for worker in record.living_workers))
+
+
+def _name_lingering(state: NodeState) -> None:
+    """Say where the processes are, and say it again if they have worked at first and then become idle.
+
+    Those that work are named too, because a tracker's thread or child makes a hung exit handler look like work.
+    """
     record = state.record
-    if state.now >= idle_since + EXIT_S:
-        record.warn(
-            "the script has finished, but the process of "
-            f"{format_ranks(worker.rank for worker in record.living_workers)} is idle and has not exited; "
-            f"zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
-        )
+    if state.now < _finished_at(record) + NAMED_AFTER_S:
+        return
+    activity: Literal["working", "idle"] = "idle" if state.now >= _idle_since(record) + _IDLE_S else "working"
+    if record.linger_named_as not in {activity, "idle"}:
+        record.linger_named_as = activity
+        record.linger_places = None
+        state.pending_actions.append(Collect(0, "the script finished but the process has not exited"))
+    elif record.linger_places is not None:
+        record.warn(_describe_lingering(state, record.linger_places))
+        record.linger_places = None
+
+
+def _describe_lingering(state: NodeState, places: Mapping[int, str]) -> str:
+    record = state.record
+    ranks_by_place: dict[str, list[int]] = {}
+    for worker in record.living_workers:
+        ranks_by_place.setdefault(_at_place(places, worker.rank), []).append(worker.rank)
+    who = ", ".join(f"{format_ranks(ranks)}{place}" for place, ranks in ranks_by_place.items())
+    activity = "is idle" if record.linger_named_as == "idle" else "is still busy"
+    text = f"the script has finished, but its exit {activity}: {who}"
+    if state.is_observe_only:
+        return text
+    return f"{text}; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"
+
+
+def _at_place(places: Mapping[int, str], rank: int) -> str:
+    return f" at {places[rank]}" if rank in places else ""
 
 
 def _end_lingering(state: NodeState) -> None:
@@ -72,6 +107,6 @@ def _end_lingering(state: NodeState) -> None:
         worker.died_after_success = True
         record.warn(
             f"rank {worker.rank} {LINGERING_MARKER} {state.exit_s:g} s after its script finished, and showed no work; "
-            "killed"
+            f"killed{_at_place(record.linger_places or {}, worker.rank)}"
         )
     state.kill("the script finished but its processes did not exit")
