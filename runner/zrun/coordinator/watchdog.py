@@ -25,7 +25,7 @@ from zrun.decisions.hang.paths import find_paths
 from zrun.decisions.hang.patience import patience_s
 from zrun.decisions.hang.timeout_conflicts import check_collective_timeout
 from zrun.decisions.job.state import LARGE_NODES, AttemptRecord
-from zrun.decisions.root_cause.disagreement import KINDS_WITH_PATHS
+from zrun.decisions.root_cause.disagreement import shows_paths
 from zrun.decisions.transitions import LEAVING, TRAINING
 from zrun.decisions.views.stall import start_finding
 from zrun.wire.report import JobReport
@@ -166,7 +166,7 @@ def _journal_new_events(
         full_event = event
         if isinstance(event, Suspected):
             # If the ranks disagree, group them by the paths that they have taken through the script.
-            has_paths = event.kind in KINDS_WITH_PATHS and not event.cleared
+            has_paths = shows_paths(event) and not event.cleared
             paths = find_paths(heartbeats.rows, positions_by_rank, heartbeats.reports) if has_paths else []
             full_event = with_context(job, event, heartbeats.reports, paths)
         if is_new(job, full_event):

@@ -332,6 +332,11 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     outside_save: bool = False
     """No save is under way that could still finish. It is false if that is unknown, as in releases up to 0.10.0."""
 
+    @property
+    def is_unconnected(self) -> bool:
+        """Whether the ranks are stuck where they connect. Ranks in different collectives wait for another reason."""
+        return self.stall is not None and self.stall.in_first_collective and self.kind not in {"deadlock", "mismatched"}
+
 
 class RollCalled(_Event, frozen=True, tag="RollCalled"):
     """Where the ranks were in their collectives when the attempt failed, which may explain the failure."""

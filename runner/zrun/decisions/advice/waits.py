@@ -35,7 +35,7 @@ def add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) ->
     raising only if the hang repeats and has no proof, such as a deadlock.
     """
     stall = incident.suspected
-    if stall is not None and stall.stall is not None and stall.stall.in_first_collective:
+    if stall is not None and stall.is_unconnected:
         evidence.cause = Cause.NOT_CONNECTED
         return
 

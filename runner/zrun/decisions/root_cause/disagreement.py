@@ -32,8 +32,13 @@ from zrun.decisions.root_cause.formatting import find_call, truncate_line
 from zrun.decisions.root_cause.verdict import Verdict
 
 KINDS_WITH_PATHS: Final = frozenset({"early-exit", "mismatched"})
-"""The hangs that get groups of ranks. A deadlock across process groups keeps its own report of who waits for whom."""
+"""The hangs that show different paths even without a proof."""
 _MAX_LISTED: Final = 4
+
+
+def shows_paths(stall: Suspected) -> bool:
+    """Whether the hang gets groups of ranks. Without a proof, a deadlock may be a pause beside asynchronous calls."""
+    return stall.kind in KINDS_WITH_PATHS or (stall.kind == "deadlock" and stall.provable)
 
 
 def attribute_to_paths(
@@ -57,7 +62,7 @@ def attribute_to_paths(
     lines = {failure.rank: failure.where for failure in failures if failure.where}
     calls = {failure.rank: call for failure in failures if (call := find_call(failure))}
     paths = add_source_lines(paths, lines, calls)
-    return replace(verdict, headline=summarize_paths(paths), paths=tuple(paths))
+    return replace(verdict, headline=summarize_paths(paths, stall), paths=tuple(paths))
 
 
 def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled | None) -> bool:
@@ -71,7 +76,7 @@ def ranks_disagree(verdict: Verdict, stall: Suspected | None, roll: RollCalled |
     if verdict.fault is FaultClass.HANG:
         if stall is None:  # the detector has not reported it, as when a collective's own timeout came first
             return has_mismatch
-        return has_mismatch or stall.kind in KINDS_WITH_PATHS or (stall.kind == "deadlock" and stall.provable)
+        return has_mismatch or shows_paths(stall)
 
     if verdict.fault is not FaultClass.CRASH:
         return False
@@ -148,9 +153,16 @@ def _path_of(failure: Failure) -> RankPath:
     return RankPath((failure.rank,), failure.phase, failure.step or 0, operation or None)
 
 
-def summarize_paths(paths: Sequence[RankPath]) -> str:
+def summarize_paths(paths: Sequence[RankPath], stall: Suspected | None = None) -> str:
     """Return the headline: the cause, and the groups on one line."""
-    return truncate_line(f"{DIFFERENT_PATHS}: {'; '.join(list_paths(paths))}")
+    return truncate_line(f"{DIFFERENT_PATHS}: {'; '.join([*list_paths(paths), *describe_deadlock(stall)])}")
+
+
+def describe_deadlock(stall: Suspected | None) -> list[str]:
+    """Name the ranks of a deadlock, if there is one. Paths do not show it if the ranks wait at the same line."""
+    if stall is None or stall.kind != "deadlock" or not stall.paths:
+        return []
+    return [f"{format_ranks(stall.ranks)} wait for each other across groups"]
 
 
 def list_paths(paths: Sequence[RankPath]) -> list[str]:

@@ -20,7 +20,7 @@ from zrun.decisions.events import Suspected
 from zrun.decisions.job.incidents.diagnosis import describe_end_of_hang
 from zrun.decisions.job.state import Incident, Job
 from zrun.decisions.root_cause.classify import Weight, root_cause_weight
-from zrun.decisions.root_cause.disagreement import list_paths
+from zrun.decisions.root_cause.disagreement import describe_deadlock, list_paths
 from zrun.decisions.root_cause.formatting import truncate_line
 from zrun.decisions.root_cause.uneven_loaders import describe_uneven_loaders
 from zrun.decisions.root_cause.verdict import Verdict
@@ -100,7 +100,7 @@ def _describe_exit(failure: Failure | None) -> list[str]:
 
 def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
     """List the groups of ranks, their likely cause, and the first error that says more than that a peer is gone."""
-    reasons = [*list_paths(verdict.paths), *_describe_exit(verdict.failure)]
+    reasons = [*list_paths(verdict.paths), *describe_deadlock(incident.suspected), *_describe_exit(verdict.failure)]
     if uneven_loaders := describe_uneven_loaders(incident.failures):
         reasons.append(truncate_line(uneven_loaders))
     for failure in incident.failures:

@@ -35,7 +35,7 @@ def describe_hang(event: Suspected, line: str | None) -> str:
         return f"{who} ended with code 0 before the others"
     if event.kind == "communicator-error":
         return event.roll_call
-    if event.stall is not None and event.stall.in_first_collective:
+    if event.is_unconnected:
         return f"the ranks have not connected: {who} stalled{_in_collective(event)}{at}"
     if event.kind in _AMONG_RANKS:
         lines = ", ".join(dict.fromkeys(event.side_lines.values()))

@@ -60,7 +60,7 @@ def stall_view(
         "restarts": ends_in_s is not None and ends_in_s < time_left_s and will_restart(job, event, now),
         "restart_skips_save": incident is not None and save_skipped_at(event) < NEVER,
         "why_not_ended": (reason or why_never(stall)) if ends_in_s is None else None,
-        "hint": LINK_CHECKS if stall.in_first_collective else None,
+        "hint": LINK_CHECKS if event.is_unconnected else None,
     }
 
 

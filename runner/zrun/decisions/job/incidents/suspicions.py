@@ -51,7 +51,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
         incident.detected_s = event.blind_s  # how long the ranks have shown no progress
     incident.suspected = event
     # An event has `paths` if the ranks have run different code.
-    incident.set_headline(summarize_paths(event.paths) if event.paths else with_source_lines(event))
+    incident.set_headline(summarize_paths(event.paths, event) if event.paths else with_source_lines(event))
     context.update_incident(incident)
     _end_or_wait(context, incident, event)
 
