@@ -26,7 +26,7 @@ ONLY_OBSERVE = """
     dcp-state host-waits device-waits pipeline-stages safetensors-save
     fsdp1-modules fsdp2-modules joined-steps
     lightning-steps fabric-save accelerate-save deepspeed deepspeed-loss failed-requests device-monitor gpu-memory
-    loader-imports standby-libraries trainer-steps set-up-end script-seed
+    loader-imports standby-libraries trainer-steps set-up-end script-seed group-arguments
 """
 """The features that leave the script's results, files and processes alone."""
 PARTS_OF = {

@@ -117,6 +117,11 @@ def build_job_report(
         tracers={str(rank): sample.tracer for rank, sample in traced.items()},
         source_lines={str(worker.rank): worker.where for worker in record.living_ranks if worker.where},
         source_calls={str(worker.rank): worker.library_call for worker in record.living_ranks if worker.library_call},
+        group_arguments={
+            str(worker.rank): worker.group_arguments
+            for worker in record.living_ranks
+            if worker.group_arguments and not (worker.heartbeat and worker.heartbeat.completed_step)
+        },
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living_ranks if worker.loader_where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(last_progress_at)
         if attempt is not None

@@ -33,6 +33,9 @@ def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport],
     loader_lines = {rank: line for report in current_reports for rank, line in report.loader_lines.items()}
     calls = {rank: call for report in current_reports for rank, call in report.source_calls.items()}
 
+    connects = event.is_unconnected or (event.stall is not None and event.stall.awaits_group)
+    arguments = {rank: text for report in reports for rank, text in report.group_arguments.items() if connects}
+
     first_suspect = str(event.ranks[0])
     return structs.replace(
         event,
@@ -42,6 +45,7 @@ def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport],
         loader_line=loader_lines.get(first_suspect),
         calls={rank: calls[str(rank)] for rank in (event.ranks[0], *event.sides) if str(rank) in calls},
         paths=add_source_lines(paths, by_rank(lines), by_rank(calls)),
+        group_arguments=by_rank(arguments),
         snapshot_step=min((report.memory.step if report.memory else 0 for report in reports), default=0),
     )
 
@@ -62,7 +66,7 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     if has_new_facts(journaled.stall, event.stall):
         return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    details = ("own_code", "side_lines", "held_by_tracer", "outside_save")
+    details = ("own_code", "side_lines", "held_by_tracer", "outside_save", "group_arguments")
     return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, *details))
 
 

@@ -364,6 +364,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """group -> its timeout, and the one that it would have under torchrun; only while there are `standings`."""
     stall_lines: dict[str, str] = {}
     """rank -> its source line, if it has made no progress for long. Unlike `source_lines`, this needs no incident."""
+    group_arguments: dict[str, str] = {}
+    """rank -> how the numbers that it has passed to `init_process_group` differ from the launcher's, until it steps."""
     tracers: dict[str, str] = {}
     """rank -> the debugger or profiler that holds it stopped. Its row has state T, as after a signal."""
 

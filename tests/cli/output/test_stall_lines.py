@@ -122,3 +122,13 @@ def test_ranks_that_try_to_connect_are_no_idle_start():
     job = StallingJob()
     job.stall("unconnected", Phase.SETUP, lasts_s=55.0, goes_on=False)
     assert start_finding(job.detector.active_suspicion, {0: "train.py:7"}, "a-01").over
+
+
+@pytest.mark.parametrize("kind", ["first-collective", "unconnected"])
+def test_ranks_that_have_passed_other_numbers_get_those_and_no_checks_of_their_links(kind):
+    job = StallingJob()
+    job.group_arguments = {1: "rank=0 in place of 1"}
+    console = " ".join(job.stall(kind, Phase.SETUP).lines[0].split())
+    for text in (console, advise(job.job, job.job.incidents[-1], recurs=True)):
+        assert "rank 1 passed rank=0 in place of 1" in text
+        assert "NCCL" not in text

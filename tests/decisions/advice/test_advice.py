@@ -279,7 +279,7 @@ def test_every_field_of_the_table_is_one_that_the_evidence_supplies():
     used = {name for text in texts for _, name, _, _ in string.Formatter().parse(text) if name}
     assert used == {
         *["at", "suspects", "grown", "usual", "others", "allowed", "option", "step", "workers", "timeout", "setting"],
-        *["own_place", "switch", "job"],
+        *["own_place", "switch", "job", "arguments"],
     }
 
 

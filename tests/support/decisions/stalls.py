@@ -70,6 +70,7 @@ class StallingJob:
         self.line = LINE
         self.call = "library.call"
         self.loader_line = None
+        self.group_arguments = {}
         self.detector = None
         self._begin_attempt()
 
@@ -146,9 +147,8 @@ class StallingJob:
         by_rank = {row.rank: row for row in rows}
         for event in self.detector.check_ranks(by_rank, self.play.now, {}, {}, self._resumed_step, {}, positions):
             where = None if event.on_device else self.line
-            self.play.given(
-                replace(event, where=where, loader_line=self.loader_line, calls={event.ranks[0]: self.call})
-            )
+            evidence = {"loader_line": self.loader_line, "group_arguments": self.group_arguments}
+            self.play.given(replace(event, where=where, calls={event.ranks[0]: self.call}, **evidence))
 
     def _row(self, rank, phase, age_s, flags=0, *, collectives=10, cpu=0.0):
         step = 0 if phase is Phase.SETUP else self.step

@@ -84,6 +84,8 @@ class WorkerRecord:
     """The numeric codes of the process groups that the rank is a member of."""
     whole_groups: set[int] = field(default_factory=set)
     """The codes of the groups that include every rank of the attempt."""
+    group_arguments: str = ""
+    """How the numbers that it has passed to `init_process_group` differ from the launcher's."""
     pipeline_stages: set[int] = field(default_factory=set)
     sharded_modules: dict[int, str] = field(default_factory=dict)
     """The names of its FSDP modules, by their numbers in the heartbeat."""

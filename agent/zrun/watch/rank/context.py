@@ -103,6 +103,8 @@ class RankContext:
     """This process is a forked child of the rank."""
     is_spawned_worker: bool = False
     """A worker that the script has started. Until it joins a process group, only its saves are followed."""
+    hides_rank_variables: bool = False
+    """The command runs once per node, and so sees no RANK or WORLD_SIZE of a launcher."""
     has_own_peers: bool = False
     """The job's only rank has been rank 0 of a larger group. `world_size` stays 1, since its peers save no state."""
 

@@ -26,6 +26,7 @@ def hide_rank_variables(
 
     `nodes` is None on a single node. There the command may also train by itself, without calling a launcher.
     """
+    rank.hides_rank_variables = True
     for name in env.FROM_LAUNCHER:
         env.drop(name)
     env.set_or_unset(user_variables | (_node_variables(nodes) if nodes else {}))

@@ -42,7 +42,10 @@ _BY_MODULE: Final = {
         "ExceptionWrapper.reraise": "_",
     },
     "torch.distributed.algorithms.join": {"Join.__exit__": "_, _, ..."},
-    "torch.distributed.distributed_c10d": {"_new_process_group_helper": "group_size, group_rank, _, _, store, ..."},
+    "torch.distributed.distributed_c10d": {
+        "_new_process_group_helper": "group_size, group_rank, _, _, store, ...",
+        "init_process_group": "backend, init_method, timeout, world_size, rank, ...",
+    },
     "torch.distributed.rendezvous": {
         "_create_c10d_store": "hostname, port, rank, ...",
         "_rendezvous_helper": "_, _, ...",

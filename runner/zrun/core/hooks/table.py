@@ -680,6 +680,13 @@ _TORCH: Final = (
         ),
     ),
     Feature(
+        "group-arguments",
+        modules=("torch.distributed.distributed_c10d",),
+        installer="watch.collectives.group_arguments:install",
+        without="a stall that a wrong rank or size causes is blamed on the network",
+        hooks=(Hook("init_process_group", "Compares the rank and the size with the launcher's"),),
+    ),
+    Feature(
         "set-up-end",
         modules=("torch.distributed.distributed_c10d",),
         installer="restart.set_up_files.hooks:install_end",

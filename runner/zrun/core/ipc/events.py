@@ -106,6 +106,8 @@ class RankEventKind(StrEnum):
     """step, batch: a batch was skipped as ordered."""
     GROUP = "group"
     """code, name, timeout_s (0 if unknown): a process group that this rank belongs to."""
+    GROUP_ARGUMENTS = "group-arguments"
+    """arguments: how the rank and size of a call of `init_process_group` differ from the launcher's, or ""."""
     SHARDED_MODULE = "sharded-module"
     """index, name: the heartbeat marks the collectives of this FSDP module with this number."""
     PIPELINE_STAGE = "pipeline-stage"

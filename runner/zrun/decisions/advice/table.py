@@ -145,6 +145,7 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
         Row(None, None, f"fix the hang{{at}}; if it is only a long pause, {_RAISE_TIMEOUT}"),
     ),
     Cause.NOT_CONNECTED: (Row(None, None, LINK_CHECKS),),
+    Cause.GROUP_ARGUMENTS: (Row(None, None, "{arguments}"),),
     Cause.HANG: (
         Row(None, Sign.WORKING, "look for an endless loop{at}, or raise {setting} if the work takes that long"),
         Row(None, Sign.UNPROVED, "fix the hang{at}, or raise {setting} if it is only a long pause"),

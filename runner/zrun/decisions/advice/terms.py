@@ -26,6 +26,8 @@ class Cause(Enum):
     """A timeout that the script has set, and that no setting of zrun changes, ended a wait for other ranks."""
     NOT_CONNECTED = auto()
     """The ranks hung where a process group connects, so no timeout would have been long enough."""
+    GROUP_ARGUMENTS = auto()
+    """They hung there, and some had passed another rank or size than the launcher's."""
     HANG = auto()
     ERROR = auto()
     OWN_ERROR = auto()

@@ -9,6 +9,7 @@ from typing import Final
 
 from zrun.core.diagnosis.failure import Failure
 from zrun.decisions.advice.terms import Cause, Evidence, Sign
+from zrun.decisions.hang.stall_terms import advise_on_arguments
 from zrun.decisions.hang.timeouts import format_seconds
 from zrun.decisions.job.state import Incident
 from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, root_cause_weight, text_of
@@ -35,6 +36,10 @@ def add_wait(evidence: Evidence, incident: Incident, culprit: Failure | None) ->
     raising only if the hang repeats and has no proof, such as a deadlock.
     """
     stall = incident.suspected
+    if stall is not None and stall.group_arguments:
+        evidence.cause = Cause.GROUP_ARGUMENTS
+        evidence.template_values["arguments"] = advise_on_arguments(stall.group_arguments)
+        return
     if stall is not None and stall.is_unconnected:
         evidence.cause = Cause.NOT_CONNECTED
         return

@@ -1,5 +1,6 @@
 """What a stalled rank can be doing, and when its stall is named. `zrun status` imports this, so it stays light."""
 
+from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
@@ -12,6 +13,15 @@ LINK_CHECKS: Final = (
     "and try NCCL_P2P_DISABLE=1 or NCCL_IB_DISABLE=1"
 )
 """The advice for ranks that do not connect."""
+_MAX_LISTED: Final = 3
+
+
+def advise_on_arguments(group_arguments: Mapping[int, str]) -> str:
+    """Return the advice that replaces LINK_CHECKS if ranks have passed other numbers than the launcher's."""
+    listed = [f"rank {rank} passed {text}" for rank, text in sorted(group_arguments.items())[:_MAX_LISTED]]
+    if len(group_arguments) > len(listed):
+        listed.append(f"{len(group_arguments) - len(listed)} more passed other numbers too")
+    return f"give init_process_group the launcher's RANK and WORLD_SIZE: {'; '.join(listed)}"
 
 
 class Activity(StrEnum):

@@ -8,7 +8,7 @@ from zrun.decisions.events import Suspected
 from zrun.decisions.hang.deadline import NEVER, find_deadline, reason_not_to_act, why_never
 from zrun.decisions.hang.patience import is_adaptive
 from zrun.decisions.hang.stall import Stall
-from zrun.decisions.hang.stall_terms import LINK_CHECKS
+from zrun.decisions.hang.stall_terms import LINK_CHECKS, advise_on_arguments
 from zrun.decisions.job.hung_restart import save_skipped_at
 from zrun.decisions.job.incidents.diagnosis import current_incident
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
@@ -60,8 +60,14 @@ def stall_view(
         "restarts": ends_in_s is not None and ends_in_s < time_left_s and will_restart(job, event, now),
         "restart_skips_save": incident is not None and save_skipped_at(event) < NEVER,
         "why_not_ended": (reason or why_never(stall)) if ends_in_s is None else None,
-        "hint": LINK_CHECKS if event.is_unconnected else None,
+        "hint": _find_hint(event),
     }
+
+
+def _find_hint(event: Suspected) -> str | None:
+    if event.group_arguments:
+        return advise_on_arguments(event.group_arguments)
+    return LINK_CHECKS if event.is_unconnected else None
 
 
 def start_finding(suspicion: Suspected | None, lines: Mapping[int, str], job: str) -> Finding:

@@ -94,6 +94,8 @@ def apply_rank_event(record: AttemptRecord, rank: int, note: RankEvent, now: flo
         # What the script has set up: process groups, parts of the model, sockets and files
         case RankEventKind.GROUP:
             _take_process_group(record, worker, note)
+        case RankEventKind.GROUP_ARGUMENTS:
+            worker.group_arguments = str(note.get("arguments") or "")
         case RankEventKind.PIPELINE_STAGE:
             worker.pipeline_stages.add(int(note.get("index") or 0))
         case RankEventKind.SHARDED_MODULE:
