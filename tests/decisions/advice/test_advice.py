@@ -2,12 +2,14 @@
 
 import string
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from msgspec import structs
 from tests.decisions.playbook import (
     After,
     Playbook,
+    committed,
     ended,
     fails,
     goes_on,
@@ -335,3 +337,22 @@ def test_a_part_without_a_switch_may_have_got_a_wrong_value():
 def test_memory_storage_and_peers_are_not_zruns_errors_even_in_its_frames(message):
     sentence, advice, _ = once(replace(own_error(message=message), exception="RuntimeError"))
     assert "zrun's" not in sentence + advice
+
+
+def advice_after(first_end, failure, *, saves=True):
+    play = running().given(verified(1, 60), *[committed(1, 50)] * saves)
+    fails(play, 1, first_end, step=60).given(After(100), heard("a", "running", 2))
+    job = fails(play, 2, failure).given(After(5)).job
+    return advise(job, job.incidents[-1], recurs=False)
+
+
+@pytest.mark.parametrize("place", [{"phase": "setup", "step": None}, {"phase": "first_step", "step": 51}])
+@pytest.mark.parametrize(("run_out", "cure"), [(partial(gpu_oom, 2, 0.5, 78, 0.5), "map_location"), (oom_kill, "mmap")])
+def test_a_resume_that_alone_runs_out_of_memory_is_sent_to_its_load(run_out, cure, place):
+    advice = advice_after(killed(1), run_out(**place))
+    assert advice.startswith("an earlier attempt fitted")
+    assert cure in advice
+
+    assert "fitted" not in advice_after(killed(1), run_out(**place), saves=False), "there is nothing to load"
+    assert "fitted" not in advice_after(run_out(), run_out(**place)), "the first attempt ran out too"
+    assert "fitted" not in advice_after(killed(1), run_out(step=70)), "the resume has trained"

@@ -216,6 +216,7 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
 
     signs = {
         Sign.GOT_FURTHER: repeats and _has_got_further(job, incident, failure, evidence.when),
+        Sign.ONLY_RESUME_FAILS: _fails_only_at_resume(job, incident, failure, evidence),
         Sign.STEPS_HAVE_FITTED: (failure.step or 0) > _WARM_UP_STEPS,
         Sign.LARGE_WORKERS: has_large_workers,
         Sign.IN_LOADER: is_in_loader,
@@ -226,6 +227,23 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
     }
     evidence.signs |= {sign for sign, holds in signs.items() if holds}
     evidence.template_values |= {"step": str(failure.step), "workers": format_size(workers_bytes)}
+
+
+def _fails_only_at_resume(job: Job, incident: Incident, failure: Failure, evidence: Evidence) -> bool:
+    """Return whether an attempt that had something to load has run out of what was enough for the last training."""
+    attempt = job.find_attempt(incident.attempt)
+    # A loaded copy of the state that is still held may leave too little only for the first step.
+    is_early = evidence.when is When.START or (evidence.when is When.STEP and failure.phase == "first_step")
+    if attempt is None or not is_early:
+        return False
+    trained = [other for other in job.attempts if other.number < attempt.number and other.highest_completed_step]
+    if not trained or trained[-1].world_size != attempt.world_size:
+        return False
+
+    ending = job.incidents[trained[-1].incident - 1] if trained[-1].incident else None
+    if ending is not None and ending.verdict is not None and _find_cause(ending, ending.verdict) is evidence.cause:
+        return False
+    return bool(attempt.resumed_step or job.checkpoints or job.script_save)
 
 
 def _has_got_further(job: Job, incident: Incident, failure: Failure, when: When) -> bool:

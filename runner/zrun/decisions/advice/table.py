@@ -36,6 +36,7 @@ class Row(NamedTuple):
 
 _LEAK: Final = Row(None, Sign.LEAK, "{suspects}; if the growth is intended, raise the limit")
 _MORE_MEMORY: Final = "give the job more memory"
+_LOOK_AT_LOAD: Final = "an earlier attempt fitted, so look at how the checkpoint is loaded"
 _LARGER_SHM: Final = "enlarge /dev/shm (--shm-size for Docker, or a volume in memory on Kubernetes)"
 _RAISE_TIMEOUT: Final = "raise the script's own collective timeout{timeout} ({setting})"
 
@@ -62,6 +63,11 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
         ),
         Row(None, Filler.FRACTION, "the process has limited itself to {allowed}: raise its memory fraction"),
         Row(
+            None,
+            Sign.ONLY_RESUME_FAILS,
+            f'{_LOOK_AT_LOAD}: pass map_location="cpu" to torch.load, and delete its result once the state is restored',
+        ),
+        Row(
             When.EVALUATION,
             Sign.IN_TRAINER,
             "make the evaluation need less: lower per_device_eval_batch_size, or set eval_accumulation_steps to move "
@@ -80,6 +86,12 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
     ),
     Cause.HOST_MEMORY: (
         _LEAK,
+        Row(
+            None,
+            Sign.ONLY_RESUME_FAILS,
+            f"{_LOOK_AT_LOAD}: pass mmap=True to torch.load, and delete its result once the state is restored; or "
+            f"{_MORE_MEMORY}",
+        ),
         Row(
             When.EVALUATION,
             Sign.GREW_IN_PHASE,

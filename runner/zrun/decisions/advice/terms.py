@@ -52,6 +52,8 @@ class Sign(Enum):
     """Another attempt has ended in the same way, or the error is one that only a bug raises."""
     GOT_FURTHER = auto()
     """The failure repeats, but an earlier attempt has passed the point at which it occurs."""
+    ONLY_RESUME_FAILS = auto()
+    """Memory has run out before the attempt's first step was over, but an earlier attempt has trained and saved."""
     LEAK = auto()
     """Growth from step to step, or in the loader's workers."""
     GREW_IN_PHASE = auto()
