@@ -122,6 +122,11 @@ def build_job_report(
             for worker in record.living_ranks
             if worker.group_arguments and not (worker.heartbeat and worker.heartbeat.completed_step)
         },
+        updates={
+            str(worker.rank): worker.evidence["updates"]
+            for worker in record.living_ranks
+            if worker.rank in standings and "updates" in worker.evidence
+        },
         loader_lines={str(worker.rank): worker.loader_where for worker in record.living_ranks if worker.loader_where},
         communicator_errors=attempt.logs.communicator_errors.unresolved(last_progress_at)
         if attempt is not None

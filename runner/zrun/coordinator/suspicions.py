@@ -11,7 +11,7 @@ from msgspec import structs
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.decisions.events import RankPath, Suspected, Suspended
-from zrun.decisions.hang.paths import add_source_lines
+from zrun.decisions.hang.paths import add_source_lines, add_update_counts
 from zrun.decisions.hang.stall import has_new_facts
 from zrun.wire.report import JobReport
 
@@ -32,6 +32,7 @@ def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport],
     lines = {rank: line for report in current_reports for rank, line in report.source_lines.items()}
     loader_lines = {rank: line for report in current_reports for rank, line in report.loader_lines.items()}
     calls = {rank: call for report in current_reports for rank, call in report.source_calls.items()}
+    updates = {rank: count for report in current_reports for rank, count in report.updates.items()}
 
     connects = event.is_unconnected or (event.stall is not None and event.stall.awaits_group)
     arguments = {rank: text for report in reports for rank, text in report.group_arguments.items() if connects}
@@ -44,7 +45,7 @@ def with_context(job: JobRecord, event: Suspected, reports: Sequence[JobReport],
         side_lines={rank: lines[str(rank)] for rank in event.sides if str(rank) in lines},
         loader_line=loader_lines.get(first_suspect),
         calls={rank: calls[str(rank)] for rank in (event.ranks[0], *event.sides) if str(rank) in calls},
-        paths=add_source_lines(paths, by_rank(lines), by_rank(calls)),
+        paths=add_update_counts(add_source_lines(paths, by_rank(lines), by_rank(calls)), by_rank(updates)),
         group_arguments=by_rank(arguments),
         snapshot_step=min((report.memory.step if report.memory else 0 for report in reports), default=0),
     )
@@ -61,7 +62,7 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
         return True
 
     # The texts and durations change with time, so only the substance is compared.
-    if {path.where for path in journaled.paths} != {path.where for path in event.paths}:
+    if {(path.where, path.updates) for path in journaled.paths} != {(path.where, path.updates) for path in event.paths}:
         return True
     if has_new_facts(journaled.stall, event.stall):
         return True

@@ -261,6 +261,10 @@ class RankPath(msgspec.Struct, frozen=True):
     """The library function that this line has led to."""
     exited: bool = False
     """Their script has ended with code 0."""
+    waits_in_zrun: bool = False
+    """They are in one of zrun's own exchanges among all ranks."""
+    updates: int | None = None
+    """Their calls of `optimizer.step()` in this attempt, if any group `waits_in_zrun`."""
 
 
 class Suspected(_Event, frozen=True, tag="Suspected"):

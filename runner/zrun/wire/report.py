@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zrun.core.diagnosis.measurements import Updates
 from zrun.core.ipc.meetings import MeetingPosition
 from zrun.core.ipc.time_account import LoaderInfo
 from zrun.wire.blocks import NO_BLOCKS, BlockStatus
@@ -364,6 +365,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """group -> its timeout, and the one that it would have under torchrun; only while there are `standings`."""
     stall_lines: dict[str, str] = {}
     """rank -> its source line, if it has made no progress for long. Unlike `source_lines`, this needs no incident."""
+    updates: dict[str, Updates] = {}
+    """rank -> its count of updates when its stack was last taken; only while it has `standings`."""
     group_arguments: dict[str, str] = {}
     """rank -> how the numbers that it has passed to `init_process_group` differ from the launcher's, until it steps."""
     tracers: dict[str, str] = {}

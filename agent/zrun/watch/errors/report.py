@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.diagnosis.measurements import Measurements
+from zrun.core.diagnosis.measurements import Measurements, Updates
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import write_text
@@ -242,7 +242,12 @@ def send_final(rank: RankContext, error: BaseException, before: Callable[[], Non
 def send_evidence(rank: RankContext, ending: BaseException | None = None) -> None:
     """Report what may explain why this rank stalls or ends early. `ending` is its SystemExit, if any."""
     needs_explanation = rank.world_size > 1 or (ending is not None and exit_code_of(ending) != 0)
-    if needs_explanation and not rank.is_forked_child and (evidence := _gather_evidence(rank, ending)):
+    if not needs_explanation or rank.is_forked_child:
+        return
+    evidence = _gather_evidence(rank, ending)
+    if rank.heartbeat is not None and not rank.has_script_ended and rank.world_size > 1:
+        evidence["updates"] = Updates(step=rank.heartbeat.step(), count=rank.update_count)
+    if evidence:
         rank.note(RankEventKind.EVIDENCE, measurements=evidence)
 
 

@@ -97,6 +97,8 @@ class RankContext:
     """The script is a command with zrun in front of it, so an exit status that it chooses is no failure."""
     has_script_ended: bool = False
     """The script has ended, so later exceptions are not reported."""
+    update_count: int = 0
+    """This process's calls of `optimizer.step()`, without nested and empty ones. A hang's report gives it."""
 
     # What kind of process this is
     is_forked_child: bool = False

@@ -166,6 +166,7 @@ class OptimizerSteps:
             self._in_empty_step = False
             return
 
+        self._rank.update_count += 1
         source = self._training.source
         if source is StepSource.SESSION:
             self._round.add(optimizer)  # to know which model is in training

@@ -28,6 +28,13 @@ class LoaderPass(TypedDict):
     has_ended: bool
 
 
+class Updates(TypedDict):
+    """How often a rank's process had called `optimizer.step()` when it stalled in `step`."""
+
+    step: int
+    count: int
+
+
 class Measurements(TypedDict, total=False):
     """A key is missing if its value is unknown or does not apply. Journals store it, as part of a Failure."""
 
@@ -57,3 +64,4 @@ class Measurements(TypedDict, total=False):
     failed_import: ScriptImport
     """The import of the script in which a loader's worker or the fork server has died."""
     loader_passes: list[LoaderPass]
+    updates: Updates

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import structs
 
+from zrun.core.diagnosis.measurements import Updates
 from zrun.core.ipc.group_position import GroupPosition
 from zrun.core.ipc.rows import RankRow, RowFlag
 from zrun.decisions.events import RankPath
@@ -40,7 +41,7 @@ def find_paths(rows: Mapping[int, RankRow], standings: Standings, reports: Seque
             paths.append(RankPath((rank,), step=row.step, exited=True))
             continue
 
-        path = RankPath((rank,), phase_names.get(str(rank), row.phase.label), row.step)
+        path = RankPath((rank,), phase_names.get(str(rank), row.phase.label), row.step, waits_in_zrun=row.is_in_meeting)
         position = positions.get(rank)
         if position is not None:
             module = modules.get(str(rank), {}).get(collective_key(position.group, position.sequence))
@@ -92,6 +93,25 @@ def add_source_lines(paths: Iterable[RankPath], lines: Mapping[int, str], calls:
             if rank in lines and not path.exited:
                 single_path = structs.replace(single_path, where=lines[rank], inside=calls.get(rank))
             single_paths.append(single_path)
+    return merge_paths(single_paths)
+
+
+def add_update_counts(paths: Sequence[RankPath], updates: Mapping[int, Updates]) -> list[RankPath]:
+    """Split the paths by their ranks' counts of updates, if a rank waits in zrun.
+
+    A rank that skips a batch drifts away from the others unnoticed, until zrun next needs them all at one step.
+    Its place then says nothing about the cause.
+    """
+    # Without any update, the script may use an optimizer that is not torch's.
+    if not any(path.waits_in_zrun for path in paths) or not any(known["count"] for known in updates.values()):
+        return list(paths)
+    single_paths = []
+    for path in paths:
+        for rank in path.ranks:
+            # A count may be left from an earlier stall.
+            is_current = rank in updates and updates[rank]["step"] == path.step and not path.exited
+            count = updates[rank]["count"] if is_current else path.updates
+            single_paths.append(structs.replace(path, ranks=(rank,), updates=count))
     return merge_paths(single_paths)
 
 

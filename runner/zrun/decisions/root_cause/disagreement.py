@@ -25,7 +25,7 @@ from zrun.core.ipc.heartbeat import Phase
 from zrun.core.states import DIFFERENT_PATHS, FaultClass
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.events import RankPath, RollCalled, Suspected
-from zrun.decisions.hang.paths import add_source_lines
+from zrun.decisions.hang.paths import add_source_lines, add_update_counts
 from zrun.decisions.root_cause.classify import Weight, is_collective_timeout, root_cause_weight
 from zrun.decisions.root_cause.excerpt import raising_file
 from zrun.decisions.root_cause.formatting import find_call, truncate_line
@@ -61,7 +61,10 @@ def attribute_to_paths(
     # The failures may add the script's line to a group, and the call that its ranks were in.
     lines = {failure.rank: failure.where for failure in failures if failure.where}
     calls = {failure.rank: call for failure in failures if (call := find_call(failure))}
-    paths = add_source_lines(paths, lines, calls)
+    updates = {
+        failure.rank: failure.measurements["updates"] for failure in failures if "updates" in failure.measurements
+    }
+    paths = add_update_counts(add_source_lines(paths, lines, calls), updates)
     return replace(verdict, headline=summarize_paths(paths, stall), paths=tuple(paths))
 
 
@@ -198,4 +201,7 @@ def _describe_path(path: RankPath) -> str:
         text += f" {preposition} {format_call(path.where, path.inside)}"
 
     step = f", step {path.step}" if path.step else ""
-    return f"{text} (phase {path.phase or 'unknown'}{step})"
+    updates = ""
+    if path.updates is not None:
+        updates = f", {path.updates} update{'' if path.updates == 1 else 's'} in this attempt"
+    return f"{text} (phase {path.phase or 'unknown'}{step}{updates})"

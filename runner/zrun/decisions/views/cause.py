@@ -101,6 +101,8 @@ def _describe_exit(failure: Failure | None) -> list[str]:
 def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:
     """List the groups of ranks, their likely cause, and the first error that says more than that a peer is gone."""
     reasons = [*list_paths(verdict.paths), *describe_deadlock(incident.suspected), *_describe_exit(verdict.failure)]
+    if any(path.waits_in_zrun and path.phase == "step" for path in verdict.paths):
+        reasons.append("they may have parted some steps earlier, as when a rank skips a backward pass or an update")
     if uneven_loaders := describe_uneven_loaders(incident.failures):
         reasons.append(truncate_line(uneven_loaders))
     for failure in incident.failures:

@@ -242,6 +242,9 @@ class PathStatus(TypedDict):
     where: str | None
     inside: str | None
     exited: bool
+    waits_in_zrun: NotRequired[bool]
+    updates: NotRequired[int | None]
+    """Their calls of `optimizer.step()` in this attempt, if any group `waits_in_zrun`."""
 
 
 class IncidentFields(_FaultClassKey):
