@@ -95,3 +95,29 @@ def test_only_slow_writes_below_a_child_from_before_the_fault_may_be_logging(
         measured = work.measure([worker], Sampler(), 2.0)
     assert measured.writing == {process.pid}
     assert measured.logging == ({process.pid} if is_logging else set())
+
+
+WITH_GLOO = """
+import os, pathlib, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+def name_thread():
+    pathlib.Path(f"/proc/self/task/{threading.get_native_id()}/comm").write_text("pt_gloo_runloop")
+gloo = ThreadPoolExecutor(1, initializer=name_thread)
+peer = os.open(os.devnull, os.O_WRONLY)
+for line in sys.stdin:
+    sent, saved = map(int, line.split())
+    gloo.submit(os.writev, peer, [bytes(sent)]).result()
+    open("state", "ab", buffering=0).write(bytes(saved))
+    print(flush=True)
+"""
+
+
+@pytest.mark.parametrize(("sent", "saved"), [(3000, 3000), (1 << 20, 1 << 19), (3000, 0), (1 << 20, 0)])
+def test_the_messages_of_gloo_are_no_save_and_hide_none(tmp_path, sent, saved):
+    work = CleanupWork()
+    with subprocess.Popen([sys.executable, "-c", WITH_GLOO], cwd=tmp_path, stdin=-1, stdout=-1, bufsize=0) as process:
+        for now in (1.0, 2.0):
+            process.stdin.write(f"{sent} {saved}\n".encode())
+            process.stdout.readline()
+            measured = work.measure([WorkerRecord(0, process.pid)], Sampler(), now)
+    assert (bool(measured.writing), bool(measured.moving_data)) == (saved > 0, True)

@@ -1,8 +1,9 @@
 """Judges what the ranks do once their attempt is ending, and above all whether they are saving.
 
 A save may use any library, thread or child process, so it is recognized by its bytes. A rank counts as saving while it
-or its children write LEAST_BYTES_PER_S besides their output, transfer BUSY_IO over TCP, or are blocked in a file
-system. Cleanup that sleeps inside `torch.save`, or while the job's folders do not answer, counts as blocked.
+or its children write LEAST_BYTES_PER_S besides their output and gloo's messages, transfer BUSY_IO over TCP, or are
+blocked in a file system. Cleanup that sleeps inside `torch.save`, or while the job's folders do not answer, counts as
+blocked.
 
 An *old child* is one that the rank has started before the fault, with all processes below it. It may be a logger. So
 while the rank waits in a collective, outside a save that zrun has recognized, an old child must write BUSY_IO to count.
@@ -10,7 +11,7 @@ while the rank waits in a collective, outside a save that zrun has recognized, a
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -23,6 +24,10 @@ from zrun.core.host import procfs
 
 _REPORT_DELAY_S: Final = 0.5
 """A rank notices its exception up to this much later, and its cleanup may have started a child by then."""
+_READ_SKEW: Final = 0.1
+"""The share of gloo's bytes that may be counted in the wrong sample."""
+_GLOO_THREADS: Final = (b"pt_gloo_runloop", b"gloo_tcp_loop")
+"""They send with writev(), which /proc counts like a write to a file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +37,8 @@ class _Sample:
     file_calls: frozenset[tuple[str, str]]
     """Each thread that sleeps in a call to a file system, with that call."""
     written_by_old_children: int
+    sent_by_gloo: Mapping[str, int]
+    """The bytes that each of gloo's threads has written."""
 
 
 class CleanupWork:
@@ -64,17 +71,19 @@ class CleanupWork:
             before = earlier[pid].totals
             after = sample.totals
             printed = after.printed_bytes - before.printed_bytes
-            written = after.written_bytes - before.written_bytes - printed
+            sent = sum(count - earlier[pid].sent_by_gloo.get(task, 0) for task, count in sample.sent_by_gloo.items())
+            written = after.written_bytes - before.written_bytes - printed - sent
             traffic = transferred(before.sockets, after.sockets)
             if after.cpu_s - before.cpu_s >= WORKING_CPU * elapsed_s:
                 computing.add(pid)
-            if written > 0 or (after.read_bytes - before.read_bytes) + traffic >= LEAST_BYTES_PER_S * elapsed_s:
+            if written + sent > 0 or (after.read_bytes - before.read_bytes) + traffic >= LEAST_BYTES_PER_S * elapsed_s:
                 moving_data.add(pid)
             if after.output_stats != before.output_stats:
                 printing.add(pid)
 
             # The output reaches its files with a delay, so a rank that prints much may seem to write a part of that.
-            least_written = max(LEAST_BYTES_PER_S * elapsed_s, printed)
+            # So may one that sends much, because its threads' counters are read a moment before its own.
+            least_written = max(LEAST_BYTES_PER_S * elapsed_s, printed, _READ_SKEW * sent)
             # A series of gloo's collectives is traffic too, but may be an endless loop.
             uploads = traffic >= BUSY_IO * elapsed_s and sample.collectives == earlier[pid].collectives
             # A write is counted only once it returns, so even a fast save shows no bytes during a long call.
@@ -103,6 +112,7 @@ def _find_fault_time(workers: Sequence[WorkerRecord]) -> float:
 
 
 def _sample(worker: WorkerRecord, rank_pids: set[int], sampler: Sampler, fault_at: float, now: float) -> _Sample:
+    sent_by_gloo = _read_gloo_threads(worker.pid)
     totals = sampler.read(worker, rank_pids, now, in_full=True)
     children = filter(None, map(procfs.read_stat, procfs.children(worker.pid)))
     old_children = {child.pid for child in children if not began_since(child, fault_at)}
@@ -112,4 +122,13 @@ def _sample(worker: WorkerRecord, rank_pids: set[int], sampler: Sampler, fault_a
         collectives=worker.heartbeat.collectives_entered if worker.heartbeat is not None else 0,
         file_calls=frozenset(call for pid in totals.family for call in save_calls(pid)),
         written_by_old_children=sum(count for pid, count in totals.written_by_pid.items() if pid not in others),
+        sent_by_gloo=sent_by_gloo,
     )
+
+
+def _read_gloo_threads(pid: int) -> dict[str, int]:
+    return {
+        task.name: procfs.read_number(task / "io", "wchar:")
+        for task in procfs.list_or_empty(procfs.PROC / str(pid) / "task")
+        if procfs.read_proc(f"{pid}/task/{task.name}", "comm").strip() in _GLOO_THREADS
+    }
