@@ -1,12 +1,14 @@
 """The ledger: an append-only record, in the run directory, of what the script has saved in each attempt.
 
-Each node appends to its own file, because appends from several NFS clients can overwrite each other.
+Each node appends to its own file, because appends from several NFS clients can overwrite each other. A reader merges
+the files by the progress of the training, which the ranks have in common. Their clocks may differ.
 """
 
 import json
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +17,8 @@ from zrun.core.release import stamp, without_stamp
 from zrun.core.storage import reads
 
 _NAME: Final = "saved-work.jsonl"
+_EVENTS_WITH_PROGRESS: Final = frozenset({"written", "made", "made-early", "moved", "removed", "continued"})
+"""Their `step` or `passes` says how far the rank was. Another event's may be that of a state that it has only tried."""
 
 Entry = dict[str, Any]
 """Has `event`, `attempt` and `rank`. The other keys depend on the event, and readers ignore unknown events."""
@@ -80,18 +84,14 @@ class Ledger:
                 line = line[file.write(line) :]
 
     def read(self) -> list[Entry]:
-        """Return the entries of every node that shares the run directory, oldest attempt first."""
-        entries = []
+        """Return the entries of every node that shares the run directory, by attempt and then by step.
+
+        Within an attempt, each node's entries keep their order. Within a step, the order between nodes is unknown.
+        """
         nodes = [folder for folder in reads.list_folder(self.node_dir.parent) if folder.name.startswith("node-")]
-        for folder in sorted({self.node_dir, *nodes}):
-            if not reads.exists(folder / _NAME):
-                continue
-            for line in (folder / _NAME).read_bytes().splitlines():
-                try:
-                    entries.append(without_stamp(json.loads(line)))
-                except ValueError:
-                    continue  # truncated by a crash or a full disk
-        return sorted(entries, key=lambda entry: entry["attempt"])
+        files = [folder / _NAME for folder in sorted({self.node_dir, *nodes})]
+        positioned = [pair for file in files if reads.exists(file) for pair in _read_with_positions(file)]
+        return [entry for _, entry in sorted(positioned, key=itemgetter(0))]
 
     def read_earlier_attempts(self) -> list[Entry]:
         """Return the entries of earlier attempts, which a resume depends on. Raises UnreadableError."""
@@ -99,3 +99,20 @@ class Ledger:
             return []
         entries = reads.read_or_fail_attempt("zrun's record of the job's saves", self.read)
         return [entry for entry in entries if entry["attempt"] < self.attempt]
+
+
+def _read_with_positions(file: Path) -> Iterator[tuple[tuple[int, int, int], Entry]]:
+    """Yield a node's entries, each after its attempt and the most steps and backward passes that the node had shown."""
+    progress_by_attempt: dict[int, tuple[int, int]] = {}
+    for line in file.read_bytes().splitlines():
+        try:
+            entry = without_stamp(json.loads(line))
+        except ValueError:
+            continue  # truncated by a crash or a full disk
+        progress = progress_by_attempt.get(entry["attempt"], (0, 0))
+        if entry["event"] == "stepped":  # it follows the set-up of every node
+            progress = max(progress, (1, 0))
+        elif entry["event"] in _EVENTS_WITH_PROGRESS:
+            progress = max(progress, (entry.get("step", 0), entry.get("passes", 0)))
+        progress_by_attempt[entry["attempt"]] = progress
+        yield (entry["attempt"], *progress), entry

@@ -25,6 +25,7 @@ from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
 from zrun.restart.fixed_size import SizeTerms
 from zrun.restart.script_saves import held_files, latest
+from zrun.restart.script_saves.announcements.common_files import CommonFileWarning
 from zrun.restart.script_saves.announcements.judge import FrameworkTerms, SaveJudge
 from zrun.restart.script_saves.announcements.stalls import StallCheck
 from zrun.restart.script_saves.origin import OriginFinder
@@ -70,6 +71,7 @@ class Announcer:
 
         rank.join_listeners.append(follow_join)
         tracker.ledger.listeners.append(guard.wrap(self._follow))
+        tracker.ledger.listeners.append(guard.wrap(CommonFileWarning(tracker).on_ledger_entry))
         rank.pollers.append(rank.part(SizeTerms).poll)  # measures the pace of steps, which announcements need
         rank.pollers.append(guard.wrap(self._poll))
         script_hooks_of(rank).error_callbacks.append(guard.wrap(self._at_error))
