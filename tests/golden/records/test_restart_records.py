@@ -59,6 +59,17 @@ def test_the_original_of_a_file_comes_back(tmp_path, has_gone_on, content, last_
     assert has_gone_on or outcome.not_kept == ["/project/samples"]
 
 
+def test_a_symbolic_link_comes_back_from_a_record_of_0_11(tmp_path):
+    path = tmp_path / "best.pt"
+    store = tmp_path / "run/originals/before-attempt-2"
+    original = {"path": str(path), "change": "replaced", "node": "", "version": [10, 1], "inode": 7, "place": ""}
+    write(store / "records/0a.json", json.dumps(original | {"link": "epoch_1.pt", "release": "0.11.0"}))
+    store_ledger(store, entry("left", 2, path=str(path), pid=7, version=None))
+    ledger = store_ledger(tmp_path / "run", entry("keeping-originals", 2, first_attempt=2))
+    assert restart_undo.undo_restart(ledger, are_all_gone=True).put_back == [str(path)]
+    assert path.readlink() == Path("epoch_1.pt")
+
+
 def test_a_copy_of_a_checkpoint_is_known_by_its_digest(tmp_path):
     (tmp_path / "model.pt").write_text("weights")
     (tmp_path / "optimizer.pt").write_bytes(bytes(range(251)) * 1000)

@@ -139,6 +139,87 @@ def test_a_file_keeps_its_time_its_mode_and_its_other_names(restart):
     assert Path("run/preserved/attempt-2", RESULTS).read_text() == "untrained"
 
 
+def read_links():
+    return {str(path): str(path.readlink()) for path in Path("out").rglob("*") if path.is_symlink()}
+
+
+def point_elsewhere():
+    Path("out/best.pt").unlink()
+    Path("out/best.pt").symlink_to("config.py")
+
+
+def point_elsewhere_atomically():
+    Path("out/best.tmp").symlink_to("config.py")
+    Path("out/best.tmp").replace("out/best.pt")
+
+
+def replace_link_with_file():
+    Path("out/best.pt").unlink()
+    Path("out/best.pt").write_text("untrained")
+
+
+def replace_file_with_link():
+    RESULTS.unlink()
+    RESULTS.symlink_to("config.py")
+
+
+@pytest.mark.parametrize(
+    "destroy",
+    [
+        clear_folder,
+        point_elsewhere,
+        point_elsewhere_atomically,
+        replace_link_with_file,
+        replace_file_with_link,
+    ],
+)
+def test_symbolic_links_come_back(restart, destroy):
+    for name, target in {"best.pt": "model.pt", "latest": "samples", "dangling": "gone.pt"}.items():
+        Path("out", name).symlink_to(target)
+    before = (read_links(), read_output())
+    second = restart()
+    destroy()
+    outcome = end(second)
+    assert (read_links(), read_output()) == before
+    assert outcome.describe_rest() == []
+
+
+def test_a_link_that_someone_else_has_made_since_stays(restart):
+    Path("out/best.pt").symlink_to("model.pt")
+    second = restart()
+    Path("out/best.pt").unlink()
+    with hooks.installed_tracker().paused():
+        Path("out/best.pt").symlink_to("config.py")
+    outcome = end(second)
+    assert (names(outcome.foreign), read_links()) == (["best.pt"], {"out/best.pt": "config.py"})
+    assert (outcome.preserved_dir / "out/best.pt").readlink() == Path("model.pt")
+
+
+@pytest.mark.parametrize("destroy", [lambda: RESULTS.write_text("untrained"), replace_atomically])
+@pytest.mark.parametrize("obstacle", ["attempt-2/out", "attempt-2/out/results.npy"])
+def test_both_versions_stay_if_the_restarts_cannot_be_kept(restart, destroy, obstacle):
+    second = restart()
+    Path("run/preserved", obstacle).parent.mkdir(parents=True)
+    Path("run/preserved", obstacle).touch()
+    destroy()
+    outcome = end(second)
+    assert (outcome.put_back, RESULTS.read_text()) == ([], "untrained")
+    assert (outcome.preserved_dir / RESULTS).read_text() == "the finished results.npy"
+    (finding,) = outcome.describe_rest()
+    assert f"{RESULTS.absolute()}; see {outcome.preserved_dir} " in finding
+    assert not list(Path("out").glob(".*"))
+
+
+def test_a_version_of_the_restart_that_is_too_large_to_copy_is_moved(restart, monkeypatch):
+    monkeypatch.setattr(originals, "LEAST_CHARGE_BYTES", 100)
+    monkeypatch.setattr(originals, "BUDGET_BYTES", 4000)
+    second = restart()
+    RESULTS.write_bytes(bytes(3000))
+    assert names(end(second).put_back) == ["results.npy"]
+    assert RESULTS.read_text() == "the finished results.npy"
+    assert Path("run/preserved/attempt-2", RESULTS).read_bytes() == bytes(3000)
+
+
 def test_a_log_that_is_still_open_comes_back(restart):
     second = restart()
     with Path("out/train.log").open("w") as log:

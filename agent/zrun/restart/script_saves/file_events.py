@@ -139,6 +139,12 @@ def event_of(name: str, args: tuple[Any, ...], *, with_code: bool = False) -> Fi
     return FileEvent(_ENTRY_OPERATIONS[name], path) if path else None
 
 
+def linking_of(args: tuple[Any, ...]) -> FileEvent | None:
+    """Translate the audit event of a new symbolic link, whose arguments are its target, its name and a dir_fd."""
+    path = _resolve_entry(args[1], dir_fd=args[2])
+    return None if path is None or os.path.lexists(path) else FileEvent(Operation.WRITE, path)
+
+
 def _renaming(source: Path | None, target: Path | None) -> FileEvent | None:
     if source is None or target is None or source == target or not source.exists():
         return None

@@ -26,7 +26,7 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import held_files, own_errors, refused_classes, repeated_training
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
-from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, real_path
+from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, linking_of, real_path
 from zrun.restart.script_saves.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.tracker import Tracker
@@ -153,6 +153,10 @@ def report(event: FileEvent) -> None:
 
 
 def _audit(name: str, args: tuple[Any, ...]) -> None:
+    if name == "os.symlink":  # a link is no save, but may take the place of an original
+        if _keepers and _keepers[0].is_active:
+            _report_to_keeper(partial(linking_of, args))
+        return
     if (tracker := current()) is not None:
         # After these errors the operation itself fails, or another rank has just deleted the directory.
         with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):

@@ -12,6 +12,7 @@ import os
 import stat
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -177,7 +178,7 @@ class OriginalKeeper:
         if not kept_files.is_folder(root):
             return [root]
         limit = store.count_files_left() // 2
-        files = list(islice((Path(folder, name) for folder, _, names in os.walk(root) for name in names), limit + 1))
+        files = list(islice(_walk_files_and_links(root), limit + 1))
         if len(files) > limit and is_the_scripts(f"{root}/"):
             self._skip(store, root)
         return sorted(files[:limit], key=lambda file: _read_version(file) or [])
@@ -221,8 +222,9 @@ class OriginalKeeper:
 
     def _keep(self, store: Originals, path: Path, source: Path, *, is_unlinked: bool) -> None:
         status = source.lstat()
-        preserved = self._find_preserved(path, status)
-        if not stat.S_ISREG(status.st_mode) or not (preserved or is_the_scripts(str(path))):
+        is_link = stat.S_ISLNK(status.st_mode)
+        preserved = None if is_link else self._find_preserved(path, status)
+        if not (is_link or stat.S_ISREG(status.st_mode)) or not (preserved or is_the_scripts(str(path))):
             return
         if store.keep(path, source, is_unlinked=is_unlinked, preserved=preserved):
             self._recorded.add(path)
@@ -286,6 +288,12 @@ class OriginalKeeper:
                 self._store.writes.append(originals.LEFT, path=str(path), pid=os.getpid(), version=_read_version(path))
 
 
+def _walk_files_and_links(root: Path) -> Iterator[Path]:
+    for folder, subfolders, names in os.walk(root):
+        yield from (Path(folder, name) for name in names)
+        yield from filter(Path.is_symlink, (Path(folder, name) for name in subfolders))
+
+
 def _has_begun(path: Path, write: _Write) -> bool:
     if write.thread == threading.get_ident():
         return True
@@ -294,6 +302,6 @@ def _has_begun(path: Path, write: _Write) -> bool:
 
 def _read_version(path: Path) -> Version | None:
     try:
-        return version_of(path.stat())
+        return version_of(path.lstat())
     except OSError:
         return None

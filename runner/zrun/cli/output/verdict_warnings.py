@@ -26,7 +26,7 @@ _LOSSES: Final = frozenset({CHECKPOINT_DESTROYED, OLDER_CHECKPOINT})
 """The risks which say that saved work has been lost already."""
 _MAX_TRAINING_FAULTS: Final = 2
 _MAX_CONSEQUENCES: Final = 3
-_MAX_CHANGED_FILES: Final = 4
+_MAX_CHANGED_FILES: Final = 5
 """One finding for each reason why zrun has not put a file back."""
 
 

@@ -72,7 +72,7 @@ def keep(path: Path, candidates: Sequence[Path], *means: Means) -> Path:
 def link(path: Path, place: Path) -> None:
     """Keep a file or a whole folder by hard links, which take no space."""
     if is_folder(path):
-        unfinished = _temporary_name(place)
+        unfinished = temporary_name(place)
         try:
             shutil.copytree(path, unfinished, symlinks=True, copy_function=os.link)
             unfinished.rename(place)
@@ -87,7 +87,7 @@ def copy(path: Path, place: Path) -> None:
     """Keep a copy of a file, if the disk has room for two."""
     if shutil.disk_usage(place.parent).free < 2 * path.stat().st_size:  # leave room for the next checkpoint
         raise OSError(f"not enough free space in {place.parent}")
-    unfinished = _temporary_name(place)
+    unfinished = temporary_name(place)
     try:
         shutil.copy2(path, unfinished)
         # Give the complete copy its name. A link is tried first because, unlike a rename, it fails if another rank has
@@ -135,5 +135,5 @@ def files_of(root: Path) -> list[Path]:
     return [path for path in root.rglob("*") if not path.is_dir()] if is_folder(root) else [root]
 
 
-def _temporary_name(place: Path) -> Path:
+def temporary_name(place: Path) -> Path:
     return place.with_name(f".{secrets.token_hex(4)}.tmp")

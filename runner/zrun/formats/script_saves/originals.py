@@ -17,6 +17,7 @@ import json
 import os
 import secrets
 import shutil
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
@@ -72,6 +73,8 @@ class Original:
     """Where its content is kept, or "" if that has failed."""
     place_version: Version | None = None
     """A hard link changes along with the file, which then shows here."""
+    link: str = ""
+    """The target of a symbolic link, which needs no `place`."""
 
 
 def version_of(status: os.stat_result) -> Version:
@@ -151,7 +154,10 @@ class Originals:
             if preserved is None:
                 if used + LEAST_CHARGE_BYTES > BUDGET_BYTES:
                     return False
-                place = self._copy(source, status.st_size, used, is_unlinked=is_unlinked)
+                if stat.S_ISLNK(status.st_mode):
+                    original = replace(original, link=os.readlink(source))  # noqa: PTH115 - a Path would normalize it
+                else:
+                    place = self._copy(source, status.st_size, used, is_unlinked=is_unlinked)
                 used += max(LEAST_CHARGE_BYTES, status.st_size if place else 0)
                 os.pwrite(handle, str(used).encode(), 0)
 

@@ -2,7 +2,7 @@
 
 Each node puts back the files of its own disks when its ranks have gone. The node whose ranks go last puts back those
 on shared storage. An original that cannot return goes to `preserved/`. So does the restart's version of a file that is
-put back, unless it exceeds half the budget or cannot be kept.
+put back. If that version cannot be kept, it stays where it is, and the original does not return.
 """
 
 import filecmp
@@ -44,6 +44,8 @@ class Outcome:
     """Someone else has changed them since."""
     failed: list[str] = field(default_factory=list)
     """Their originals were kept, but an error has prevented their return."""
+    left_both: list[str] = field(default_factory=list)
+    """Their originals would have overwritten the only copy of the restart's version."""
     not_kept: list[str] = field(default_factory=list)
     kept: list[str] = field(default_factory=list)
     """Their originals stay, since the restart may go on in another attempt."""
@@ -61,6 +63,7 @@ class Outcome:
             ("the restart has replaced or deleted files", self.kept, earlier),
             ("the restart has replaced or deleted files that zrun could not keep", self.not_kept, ""),
             ("zrun could not put back files that the restart has replaced or deleted", self.failed, earlier),
+            ("zrun has left the restart's version of files, which it could keep nowhere else", self.left_both, earlier),
             ("zrun has not put back files that someone else has changed since the restart", self.foreign, earlier),
             ("the restart has appended to files", self.appended, ""),
         ]
@@ -172,9 +175,9 @@ class _Undo:
             means = (kept_files.copy,) if Path(original.place).is_relative_to(self._store.folder) else ()
             target = self._outcome.preserved_dir / self._relative(Path(original.path))
             try:
-                kept_files.keep(Path(original.place), [target], kept_files.link, *means)
+                _recreate(original, target, kept_files.link, *means)
             except OSError:
-                self._outcome.elsewhere.append(original.place)
+                self._outcome.elsewhere.append(original.place or str(self._store.folder / "records"))
 
     def _settle(self, original: Original, *, is_open: bool) -> None:
         if _is_unchanged(original):
@@ -186,44 +189,65 @@ class _Undo:
         elif is_open or not _is_of_restart(version, self._writes_by_path[original.path]):
             self._outcome.foreign.append(original.path)
             self._preserve(original)
-        else:
-            self._put_back(original)
+        elif self._put_back(original):
             self._outcome.put_back.append(original.path)
+        else:
+            self._outcome.left_both.append(original.path)
+            self._preserve(original)
 
-    def _put_back(self, original: Original) -> None:
+    def _put_back(self, original: Original) -> bool:
+        """Return False, and change nothing, if the restart's version cannot be kept."""
         path = Path(original.path)
         place = Path(original.place)
-        # The restart's version is kept, since zrun does not see every write of someone else.
-        displaced = self._outcome.preserved_dir.with_name(f"attempt-{self._store.writes.attempt}") / self._relative(
-            path
-        )
-        if os.path.lexists(path):
-            status = path.lstat()
-            if stat.S_ISDIR(status.st_mode):
-                raise IsADirectoryError(path)
-            is_same_file = status.st_ino == original.inode and stat.S_ISREG(status.st_mode)
-            if status.st_size and 2 * status.st_size <= originals.BUDGET_BYTES:
-                with suppress(OSError):
-                    kept_files.keep(path, [displaced], *kept_files.means_against(in_place=is_same_file))
-            if is_same_file:  # it keeps its owner and its other names
-                kept_files.copy_back(place, path, place.stat().st_size)
-                with suppress(OSError):  # only the owner may set the time
-                    shutil.copystat(place, path)
-                return
-            path.unlink()
+        if kept_files.is_folder(path):
+            raise IsADirectoryError(path)
+        # If it is the same file, it keeps its owner and its other names.
+        if _is_same_file(original) and self._displace(original, _copy_unless_large):
+            kept_files.copy_back(place, path, place.stat().st_size)
+            with suppress(OSError):  # only the owner may set the time
+                shutil.copystat(place, path)
+            return True
 
+        # The original gets here first, so that a lack of room cannot leave the path empty.
+        arrived = kept_files.temporary_name(path)
         # A preserved save stays where a warning has said, and must not share its content with the script's file.
         means = (kept_files.link,) if place.is_relative_to(self._store.folder) else ()
-        kept_files.keep(place, [path], *means, kept_files.copy)
+        try:
+            _recreate(original, arrived, *means, kept_files.copy)
+            if not self._displace(original, kept_files.link, kept_files.move, _copy_unless_large):
+                return False
+            arrived.replace(path)
+        finally:
+            arrived.unlink(missing_ok=True)
+        return True
+
+    def _displace(self, original: Original, *means: kept_files.Means) -> bool:
+        """Keep the restart's version, which may have unseen writes of someone else. Return False if that fails."""
+        path = Path(original.path)
+        if not os.path.lexists(path) or not path.lstat().st_size:
+            return True
+        folder = self._store.run_dir / kept_files.STORE / f"attempt-{self._store.writes.attempt}"
+        displaced = folder / original.node / self._relative(path)
+        if os.path.lexists(displaced):  # `keep` would take that other file for this one
+            return False
+        try:
+            kept_files.keep(path, [displaced], *means)
+        except OSError:
+            return False
+        return True
 
     def _preserve(self, original: Original) -> None:
-        if not original.place:
+        if not (original.place or original.link):
             return
-        target = self._outcome.preserved_dir / self._relative(Path(original.path))
+        # The same path on the disks of two nodes stands for two files.
+        target = self._outcome.preserved_dir / original.node / self._relative(Path(original.path))
         try:
-            kept_files.keep(Path(original.place), [target], kept_files.link, kept_files.copy)
+            _recreate(original, target, kept_files.link, kept_files.copy)
         except OSError:
-            self._outcome.preserved_dir = self._store.folder
+            if original.place and not Path(original.place).is_relative_to(self._store.folder):
+                self._outcome.elsewhere.append(original.place)
+            elif str(self._store.folder) not in self._outcome.elsewhere:
+                self._outcome.elsewhere.insert(0, str(self._store.folder))
             with suppress(OSError):
                 (self._store.folder / _IN_USE).touch()
 
@@ -232,11 +256,39 @@ class _Undo:
         return path.relative_to(os.path.commonpath([path.parent, self._store.run_dir.resolve()]))
 
 
+def _recreate(original: Original, target: Path, *means: kept_files.Means) -> None:
+    """Give `target` the original's content, or make it the same symbolic link. Raises OSError."""
+    if original.link:
+        means = (lambda _place, link: link.symlink_to(original.link),)
+    kept_files.keep(Path(original.place), [target], *means)
+
+
+def _copy_unless_large(path: Path, place: Path) -> None:
+    if path.is_symlink():
+        shutil.copy2(path, place, follow_symlinks=False)
+    elif 2 * path.stat().st_size > originals.BUDGET_BYTES:
+        raise OSError(f"{path} is too large to copy")
+    else:
+        kept_files.copy(path, place)
+
+
+def _is_same_file(original: Original) -> bool:
+    with suppress(FileNotFoundError):
+        status = Path(original.path).lstat()
+        return not original.link and status.st_ino == original.inode and stat.S_ISREG(status.st_mode)
+    return False
+
+
 def _is_kept(original: Original) -> bool:
+    if original.link:
+        return True
     return bool(original.place) and _read_version(Path(original.place)) == original.place_version
 
 
 def _is_unchanged(original: Original) -> bool:
+    is_link = Path(original.path).is_symlink()
+    if original.link or is_link:
+        return is_link and os.readlink(original.path) == original.link  # noqa: PTH115 - a Path would normalize it
     version = _read_version(Path(original.path))
     if _is_kept(original) and version is not None and version[0] <= _COMPARED_BYTES:
         return filecmp.cmp(original.path, original.place, shallow=False)
@@ -253,6 +305,8 @@ def _is_of_restart(version: Version | None, writes: Sequence[Entry]) -> bool:
 
 def _read_version(path: Path) -> Version | None:
     """Return None if there is no such file. It is opened, because NFS may answer a mere `stat` from its cache."""
+    if path.is_symlink():
+        return version_of(path.lstat())
     try:
         handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
