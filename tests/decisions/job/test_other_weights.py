@@ -49,3 +49,12 @@ def test_the_verdict_sums_up_other_risks_by_their_consequences():
     consequences = "the resume did not restore the optimizer; the resume has changed the random numbers"
     summary = f"  risks     {consequences} (3 found: see `zrun status {play.job.job}`)"
     assert summary in lines_of(play.given(heard("a", "finished", 2)))
+
+
+def test_the_verdict_says_where_replaced_saves_are_until_they_are_deleted():
+    kept = [("earlier-save-kept", f"best.pt is in /kept/{number}", f"/kept/{number}") for number in (2, 3)]
+    play = restart_with(*kept, ("earlier-save-not-kept", "zrun has deleted /kept/2", "/kept/2"))
+    lines = lines_of(play.given(heard("a", "finished", 2)))
+    rows = [line for line in lines if line.startswith(("  saves", "  risks"))]
+    assert rows == ["  saves     best.pt is in /kept/3", "  saves     zrun has deleted /kept/2"]
+    assert verdict_view(play.job)["resume_risks"] == []

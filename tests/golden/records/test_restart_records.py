@@ -10,13 +10,14 @@ import torch
 
 from zrun.core import split_runs
 from zrun.formats.batches.records import RankRecord
-from zrun.formats.script_saves import restart_undo, ultralytics_calls
+from zrun.formats.script_saves import replaced_saves, restart_undo, ultralytics_calls
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.save_replay import replay_early_saves
 from zrun.restart.script_saves import digest
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.other_weights import OtherWeights
+from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.resumption.initial_state import InitialState
 from zrun.restart.verify.references import Beginning, References
 from zrun.spec.job import spec_from_dict
@@ -68,6 +69,17 @@ def test_a_symbolic_link_comes_back_from_a_record_of_0_11(tmp_path):
     ledger = store_ledger(tmp_path / "run", entry("keeping-originals", 2, first_attempt=2))
     assert restart_undo.undo_restart(ledger, are_all_gone=True).put_back == [str(path)]
     assert path.readlink() == Path("epoch_1.pt")
+
+
+def test_a_save_that_was_interrupted_gets_its_file_back_from_a_record_of_0_11(tmp_path):
+    path = tmp_path / "best.safetensors"
+    folder = tmp_path / "preserved/replaced-in-attempt-2"
+    write(path, "")
+    write(folder / path.name, "best")
+    fields = {"path": str(path), "place": str(folder / path.name), "folder": str(folder), "release": "0.11.0"}
+    entries = store_ledger(tmp_path, entry("kept-before-replacement", 2, **fields), attempt=3).read()
+    ReplacementKeeper(MagicMock(entries=entries, earlier_files={}))
+    assert (path.read_text(), replaced_saves.find_folders(entries)) == ("best", {folder: 2})
 
 
 def test_a_copy_of_a_checkpoint_is_known_by_its_digest(tmp_path):

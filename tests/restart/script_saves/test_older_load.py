@@ -9,7 +9,7 @@ from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
 from zrun.core import env
-from zrun.core.diagnosis.risks import OLDER_CHECKPOINT, ResumeRiskError
+from zrun.core.diagnosis.risks import OLDER_CHECKPOINT, SAVE_KEPT, ResumeRiskError
 from zrun.core.ipc.events import RankEventKind
 from zrun.restart.script_saves import hooks
 
@@ -103,7 +103,7 @@ def test_a_newer_copy_of_the_best_model_does_not_count(start, name):
     train(start(1), "last.pt").train(2)
     train(resume(start(2), "last.pt"), name).train(2)
     third = train(resume(start(3), "last.pt"), name)
-    assert (risks(third), preserved()) == ([], {})
+    assert (risks(third), list(preserved())) == ([SAVE_KEPT], [Path(name).name])  # as any save of another series
 
 
 def test_a_newer_export_does_not_count(start):
@@ -115,7 +115,7 @@ def test_a_newer_export_does_not_count(start):
 def test_another_series_of_the_same_attempt_does_not_count(start):
     train(start(1), "last.pt", "epoch-2.pt").train(2)
     second = train(resume(start(2), "last.pt"), "epoch-2.pt")
-    assert (risks(second), preserved()) == ([], {})
+    assert (risks(second), list(preserved())) == ([SAVE_KEPT], ["epoch-2.pt"])
 
 
 @pytest.mark.parametrize("damage", [os.remove, lambda path: os.truncate(path, 100)], ids=["deleted", "truncated"])

@@ -19,6 +19,7 @@ the files that the ranks write between two steps.
     other_weights.py            preserves the first checkpoint from which a resume has got other weights
     overwrites.py               warns of a save in place, and reports a file that a fault has destroyed in one
     repeated_training.py        ends a restart that would train again after an error in the script's last lines
+    replacement_keeper.py       preserves the other saves, such as a best model, that a resumed script replaces
     rescue_saves.py             keeps the checkpoint that a save in the script's cleanup replaces
     scratch_folders.py          hides such a save while it is written or deleted
 """

@@ -29,6 +29,7 @@ from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, linking_of, real_path
 from zrun.restart.script_saves.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.other_weights import OtherWeights
+from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.resume import Reload
 from zrun.restart.verify.verification import verifier_of
@@ -123,6 +124,9 @@ def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
         other_weights = OtherWeights(tracker)
         verifier_of(rank).preserve_differing_saves(other_weights.preserve)
         tracker.listeners.append(other_weights.on_event)
+        replacements = ReplacementKeeper(tracker)
+        tracker.listeners.append(replacements.on_event)
+        tracker.failure_listeners.append(replacements.on_failed_write)
 
 
 def _remember_write(event: FileEvent) -> None:

@@ -107,13 +107,24 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
     with tracker.paused():
         with tracker.guard:
             _report_save(tracker, value, file, examine)
-        result = write()
+        try:
+            result = write()
+        except BaseException:
+            with tracker.guard:
+                _report_failure(tracker, file)
+            raise
         with tracker.guard:
             tracker.save_to_pass.check()
         if isinstance(file, io.BytesIO) and isinstance(value, dict):
             with tracker.guard:
                 _note_buffer(tracker, value, file)
         return result
+
+
+def _report_failure(tracker: Tracker, file: object) -> None:
+    if (path := real_path(file)) is not None:
+        for listener in tracker.failure_listeners:
+            listener(path)
 
 
 def _describe_write(value: object, file: object) -> FileEvent | None:

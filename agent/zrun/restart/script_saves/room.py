@@ -17,7 +17,7 @@ from zrun.core.guard import Guard
 from zrun.watch.errors import failed_writes
 from zrun.watch.errors.failed_writes import FailedWrite, nearest_existing
 from zrun.watch.errors.outages import with_causes
-from zrun.watch.rank.context import current_rank
+from zrun.watch.rank.context import RankContext, current_rank
 
 _T = TypeVar("_T")
 
@@ -36,6 +36,17 @@ class SpaceHolder:
 holders: list[SpaceHolder] = []
 
 
+class HolderSources:
+    """The parts of a rank that find their holders only once a write has failed, because that takes I/O."""
+
+    def __init__(self, _rank: RankContext) -> None:
+        self.sources: list[Callable[[], list[SpaceHolder]]] = []
+
+
+def _list_holders(rank: RankContext) -> list[SpaceHolder]:
+    return [*holders, *(holder for source in rank.part(HolderSources).sources for holder in source())]
+
+
 def make_room(error: BaseException | None, target: object = None, *, will_repeat: bool = False) -> bool:
     """If the script's `error` comes from a full disk, free what zrun holds there. Return whether to write again.
 
@@ -50,7 +61,7 @@ def make_room(error: BaseException | None, target: object = None, *, will_repeat
         failed_write = failed_writes.find_failed_write(with_causes(error), target)
         if failed_write is None:  # the error has nothing to do with disk space
             return False
-        affected_holders = [holder for holder in holders if _could_help(holder, failed_write)]
+        affected_holders = [holder for holder in _list_holders(rank) if _could_help(holder, failed_write)]
         if not affected_holders:
             return False
 
@@ -104,7 +115,7 @@ def _free_further_part(error: Exception, target: object) -> bool:
         if failed_write is not None and (failed_write.is_full or failed_write.file is None):
             return any(
                 holder.free_part is not None and _could_help(holder, failed_write) and holder.free_part()
-                for holder in holders
+                for holder in _list_holders(rank)
             )
     return False
 

@@ -130,6 +130,8 @@ class Tracker:
             rescue_saves.RescueGuard(rank, ledger, self.recorder).on_event,
         ]
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
+        self.failure_listeners: list[Callable[[Path], object]] = []
+        """Called with the file of a `torch.save`, or of a save of safetensors, that has raised."""
         rank.join_listeners.append(partial(self._follow_join, evidence))
 
     def _follow_join(self, evidence: ResumeEvidence) -> None:

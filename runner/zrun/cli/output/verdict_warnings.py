@@ -34,6 +34,7 @@ def format_warnings(status: JobVerdict) -> list[str]:
     return [
         *_format_other_weights(status),
         *_format_changed_files(status),
+        *_format_replaced_saves(status),
         *_format_repeated_appends(status),
         *_format_skipped_data(status),
         *_format_pauses(status),
@@ -57,6 +58,11 @@ def _with_consequence(risk: RiskStatus) -> str:
 def _format_changed_files(status: JobVerdict) -> list[str]:
     findings = [risk["what"] for risk in status["resume_risks"] if risk["code"] == NOT_PUT_BACK]
     return [line for text in findings[-_MAX_CHANGED_FILES:] for line in wrapped(f"  {'files':<{LABEL_WIDTH}}", text)]
+
+
+def _format_replaced_saves(status: JobVerdict) -> list[str]:
+    """Each stays on one line, so that its path can be copied."""
+    return [f"  {'saves':<{LABEL_WIDTH}}{escape_control_characters(text)}" for text in status["replaced_saves"]]
 
 
 def _format_repeated_appends(status: JobVerdict) -> list[str]:

@@ -669,6 +669,8 @@ class Job:
     save_failures: list[dict[str, Any]] = field(default_factory=list)
     """Each has the keys `attempt`, `step`, `error` and `disk_full`."""
     resume_risks: list[ResumeRisk] = field(default_factory=list)
+    replaced_saves: list[ResumeRisk] = field(default_factory=list)
+    """What has become of the earlier saves that a resumed script has replaced. See SAVE_KEPT."""
     bad_losses: list[BadLossRecord] = field(default_factory=list)
     """Oldest first, without those that a rollback has undone."""
     findings: dict[str, FindingRecord] = field(default_factory=dict)

@@ -541,6 +541,8 @@ class JobVerdict(JobProgress):
     skipped_data: NotRequired[dict[str, str]]
     """For an entry of `quarantined`, which rank has failed on which samples."""
     appended_twice: NotRequired[list[str]]
+    replaced_saves: NotRequired[list[str]]
+    """Sentences that say where the earlier saves are that a resumed script has replaced, such as its best model."""
     measured: NotRequired[dict[str, Any] | None]
     """What was measured in the first steps, such as `step_s` and `peak_bytes`."""
     save_failures: list[SaveFailure]

@@ -195,6 +195,7 @@ def _shared_keys(
         "skipped_data": skipped_data_view(job),
         "skipped_on_request": list(job.skipped_batches),
         "appended_twice": appended_twice(job),
+        "replaced_saves": [news.what for news in job.replaced_saves],
     }
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from zrun.formats.script_saves.file_types import Kind, is_temporary
+from zrun.formats.script_saves.file_types import Holds, Kind, is_temporary
 from zrun.formats.script_saves.ledger import Entry
 
 PUT_BACK: Final = "put-back"
@@ -48,6 +48,8 @@ class SavedFile:
     """The steps that were complete when its writing began."""
     is_early: bool = False
     """It was written after a backward pass, but before any step."""
+    holds: Holds | None = None
+    """None if zrun has not seen its contents."""
 
 
 Files = dict[Path, SavedFile]
@@ -73,7 +75,9 @@ def existing_saved_files(entries: Sequence[Entry]) -> Files:
                     kind = Kind(entry["kind"])
                     step = entry.get("step", 0)
                     is_early = "passes" in entry
-                    files[path] = SavedFile(entry["attempt"], entry["rank"], kind, save_of(entry), step, is_early)
+                    holds = None if entry.get("holds") is None else Holds(entry["holds"])
+                    save = save_of(entry)
+                    files[path] = SavedFile(entry["attempt"], entry["rank"], kind, save, step, is_early, holds)
             case "logged" if has_steps:
                 files[Path(entry["path"])] = SavedFile(entry["attempt"], entry["rank"], Kind.OTHER)
             case "moved":

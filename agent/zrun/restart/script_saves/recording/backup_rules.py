@@ -62,7 +62,7 @@ class BackupRules:
         if file is None or not path.is_file():
             return
         # Only the files of a save have a `kind`, and the others are logs. A script that has resumed may replace or
-        # prune its old saves, as it would without a restart.
+        # prune its old saves, as it would without a restart. replacement_keeper.py keeps those of other series.
         if file.kind and self._resumption.has_resumed() and not self._resumption.has_passed_over(file):
             return
         fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"

@@ -87,6 +87,7 @@ def describe_status(view: StatusView) -> list[str]:
         *_shortened(_history(view)),
         *_resume_point(view),
         *_newest_checkpoint(view),
+        *map(console.escape_control_characters, view["replaced_saves"]),
         *(text for risk in view["resume_risks"] for text in risk_lines(risk)),
         *_shortened([f"next: {view['hint']}"] if view["hint"] else []),
     ]

@@ -1,0 +1,290 @@
+"""Preserves an earlier save of another series than the loaded one, the first time that a resumed script replaces it.
+
+Many scripts do not restore their best score. After a restart, their next evaluation overwrites `best.pt` with a worse
+model. Others delete it first, so a deletion counts too, unless it is part of a rotation.
+
+recording/series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
+without having resumed is left to recording/backup_rules.py.
+"""
+
+import os
+import stat
+import threading
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Final
+
+from zrun.core.diagnosis.risks import SAVE_KEPT, SAVE_NOT_KEPT
+from zrun.core.guard import Guard
+from zrun.core.host import file_system
+from zrun.core.host.procfs import list_files_open_for_writing
+from zrun.core.ipc.events import RankEventKind
+from zrun.formats.script_saves import file_types, kept_files, replaced_saves
+from zrun.formats.script_saves.saves import pattern
+from zrun.formats.script_saves.ultralytics_calls import replay_calls
+from zrun.restart.script_saves import room
+from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.restart.script_saves.recording.series import OtherSaves, may_hold_training
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.steps.training import StepSource, training_of
+
+_KEPT_ATTEMPTS: Final = 3
+_MAX_REPORTED: Final = 3
+"""For each attempt and outcome. The further files are in the same folder."""
+
+
+class ReplacementKeeper:
+    """A listener of the tracker. It moves files away, so it must come after the others."""
+
+    def __init__(self, tracker: Tracker) -> None:
+        self._tracker = tracker
+        self._rank = tracker.rank
+        self._guard = Guard("the preservation of replaced saves", self._rank.warn)
+        self._lock = threading.RLock()
+        self._workdir = Path.cwd()
+
+        self._files = dict(tracker.earlier_files)
+        """The earlier attempts' files, by the paths that they had when this one began."""
+        self._watched_folders = {path.parent for path, file in self._files.items() if may_hold_training(path, file)}
+        self._origins: dict[Path, Path | None] = {}
+        """For each changed path, the first path of the earlier file that is there now, or None if none is."""
+        self._loaded: set[Path] = set()
+        self._has_loaded_in_set_up = False
+        self._continued_patterns: set[str] = set()
+        self._other_saves: tuple[tuple[int, bool], OtherSaves] | None = None
+
+        kept = [entry for entry in tracker.entries if entry["event"] == replaced_saves.KEPT]
+        self._places = {Path(entry["path"]): Path(entry["place"]) for entry in kept}
+        self._folders = replaced_saves.find_folders(kept)
+        self._reported: dict[str, set[Path]] = {SAVE_KEPT: set(), SAVE_NOT_KEPT: set()}
+
+        self._rank.part(room.HolderSources).sources.append(self._list_holders)
+        with self._guard, tracker.paused():
+            for path, place in self._places.items():  # a kill may have come in the middle of a save
+                replaced_saves.undo_detach(path, place)
+
+    # The script's operations
+
+    def on_event(self, event: FileEvent) -> None:
+        if self._guard.disabled:
+            return
+        if event.operation is Operation.READ:
+            self._note_read(event)
+        elif event.operation in {Operation.WRITE, Operation.MOVE} or event.is_removal:
+            # After these errors the operation itself fails, or another rank has just deleted the file.
+            with self._guard, self._lock, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+                self._follow(event)
+
+    def on_failed_write(self, path: Path) -> None:
+        if (place := self._places.get(path)) is not None:
+            replaced_saves.undo_detach(path, place)
+
+    def _note_read(self, event: FileEvent) -> None:
+        resumption = self._tracker.resumption
+        # A script that has resumed already reads its best model for another purpose, such as an evaluation.
+        if not resumption.awaits_read or (self._is_training and self._has_loaded_in_set_up):
+            return
+        path = self._tracker.earlier_output_handler.home_of(event.path)
+        if path in self._files:
+            self._loaded.add(path)
+            self._has_loaded_in_set_up |= not self._is_training and path in resumption.checkpoints
+
+    def _follow(self, event: FileEvent) -> None:
+        if event.operation is Operation.WRITE:
+            self._note_new_file(event.path)
+            self._before_loss(event.path, event.path, event)
+            # The earlier file may still be here, as when `shutil.move` copies because its rename has failed.
+            if (place := self._places.get(event.path)) and replaced_saves.is_linked(event.path, place):
+                replaced_saves.detach(event.path, place)
+        elif event.target is not None:
+            for path in kept_files.files_of(event.path):
+                target = event.target / path.relative_to(event.path)
+                self._note_new_file(target)
+                self._before_loss(target, event.target, event)
+                if (origin := self._take_origin(path)) is not None:
+                    self._origins[target] = origin
+        elif event.changes():  # otherwise the removal is bound to fail
+            self._before_removal(event)
+
+    def _before_removal(self, event: FileEvent) -> None:
+        origins = {path: origin for path in kept_files.files_of(event.path) if (origin := self._take_origin(path))}
+        if not origins or (others := self._find_other_saves()) is None:
+            return
+        is_loaded_pruned = self._is_training and any(map(others.is_loaded, origins.values()))
+        is_rotated = [
+            others.is_rotated(path, self._continued_patterns) for path in origins.values() if path in others.files
+        ]
+        if not is_loaded_pruned and not (is_rotated and all(is_rotated)):
+            for path, origin in origins.items():
+                self._preserve(path, origin, event.path, event, others)
+
+    def _before_loss(self, path: Path, root: Path, event: FileEvent) -> None:
+        origin = self._take_origin(path)
+        if origin is not None and os.path.lexists(path) and (others := self._find_other_saves()) is not None:
+            self._preserve(path, origin, root, event, others)
+
+    def _note_new_file(self, path: Path) -> None:
+        if path not in self._files and (name := pattern(path)) in self._earlier_patterns:
+            self._continued_patterns.add(name)
+
+    def _take_origin(self, path: Path) -> Path | None:
+        """Return the first path of the earlier file that may be at `path`, and note that it is about to leave."""
+        if path not in self._origins and path.parent not in self._watched_folders:
+            return None
+        origin = self._origins.get(path, path)
+        self._origins[path] = None
+        # What else the set-up writes, such as its settings, belongs to no save.
+        return origin if self._is_training or origin in self._files else None
+
+    # Which files are preserved
+
+    @property
+    def _is_training(self) -> bool:
+        return self._tracker.resumption.has_taken_step or training_of(self._rank).protection_reporter.has_early_passes
+
+    @cached_property
+    def _earlier_patterns(self) -> set[str]:
+        return set(map(pattern, self._files))
+
+    @cached_property
+    def _had_library(self) -> bool:
+        return self._tracker.handover.uses_framework() or bool(replay_calls(self._tracker.entries))
+
+    def _find_other_saves(self) -> OtherSaves | None:
+        """Return None unless this is a plain loop that has loaded its own checkpoint. A library restores its scores."""
+        training = training_of(self._rank)
+        resumption = self._tracker.resumption
+        is_plain = not (self._had_library or training.announces_saves or training.source is StepSource.FRAMEWORK)
+        if not is_plain or not resumption.has_loaded_own():
+            return None
+
+        progress = (len(self._loaded), self._is_training)
+        if self._other_saves is None or self._other_saves[0] != progress:
+            # One rank may load for all.
+            loaded = self._loaded | {
+                Path(entry["path"])
+                for entry in self._tracker.ledger.read()
+                if entry["attempt"] == self._rank.attempt and entry["event"] == "resumed" and "path" in entry
+            }
+            job_folders = (self._workdir, self._tracker.handover.backup_dir.parent.resolve())
+            self._other_saves = (progress, OtherSaves(self._files, loaded, self._tracker.entries, job_folders))
+        return self._other_saves[1]
+
+    def _preserve(self, path: Path, origin: Path, root: Path, event: FileEvent, others: OtherSaves) -> None:
+        file = others.files.get(origin)
+        has_own_folder = origin.parent in others.folders
+        if file is None and not (has_own_folder and (event.is_removal or file_types.may_accompany(origin))):
+            return
+        if origin in self._files and self._tracker.resumption.has_passed_over(self._files[origin]):
+            return  # backup_rules.py has kept it
+        try:
+            status = path.lstat()
+        except FileNotFoundError:
+            return
+        if not stat.S_ISREG(status.st_mode) or not status.st_size or (file and not file_types.is_complete(path)):
+            return
+
+        shown = origin.parent if has_own_folder else origin
+        store = self._tracker.handover.backup_dir
+        folders = replaced_saves.list_candidates(
+            store, self._rank.attempt, root, has_own_folder=has_own_folder and root == path
+        )
+        try:
+            folder = self._keep(path, origin, folders, event, status)
+        except OSError as error:
+            if file is not None and self._is_news(SAVE_NOT_KEPT, shown):
+                what = f"attempt {self._rank.attempt} has replaced {shown}, which zrun could not preserve ({error})"
+                self._report(SAVE_NOT_KEPT, what)
+            return
+        if file is not None and self._is_news(SAVE_KEPT, shown):
+            what = (
+                f"attempt {self._rank.attempt} has replaced {shown}, from which it had not resumed. "
+                f"The earlier version is in {folder / self._name_of(shown)}"
+            )
+            self._report(SAVE_KEPT, what, folder)
+
+    # The store
+
+    def _keep(self, path: Path, origin: Path, folders: list[Path], event: FileEvent, status: os.stat_result) -> Path:
+        """Return the folder that has the file now. Raises OSError."""
+        name = self._name_of(origin)
+        is_in_place = event.operation is Operation.WRITE
+        if is_in_place and not any(os.path.lexists(folder / name) for folder in folders):  # or another rank was first
+            self._check_rename(path, event, status)
+
+        folder = replaced_saves.keep(path, name, folders)
+        place = folder / name
+        self._tracker.ledger.append(replaced_saves.KEPT, path=str(path), place=str(place), folder=str(folder))
+        # Without hard links the file has moved, and `os.remove` would miss it.
+        if is_in_place or (event.operation is Operation.REMOVE and not os.path.lexists(path)):
+            try:
+                replaced_saves.detach(path, place)
+            except OSError:
+                place.unlink()  # the script's write would change it
+                raise
+        self._places[path] = place
+        if folder not in self._folders:
+            self._folders[folder] = self._rank.attempt
+            self._delete_old_folders()
+        return folder
+
+    def _check_rename(self, path: Path, event: FileEvent, status: os.stat_result) -> None:
+        """Raise OSError if the script's write would have another outcome once the file is out of its way."""
+        # A file that `undo_detach` has put back is linked to its earlier place.
+        is_put_back = path in self._places and replaced_saves.is_linked(path, self._places[path])
+        if status.st_nlink > 1 + is_put_back:
+            raise OSError("it has other hard links, which the script may rely on")
+        if not os.access(path, os.W_OK) or (not event.flags and path in list_files_open_for_writing()):
+            raise OSError("it is open or read-only")
+        if 0 <= file_system.free_bytes(path.parent) < status.st_size:
+            raise OSError("the disk has no room for both versions")
+
+    def _name_of(self, path: Path) -> Path:
+        return path.relative_to(self._workdir if path.is_relative_to(self._workdir) else path.anchor)
+
+    def _delete_old_folders(self) -> None:
+        kept_attempts = sorted(set(self._folders.values()))[-_KEPT_ATTEMPTS:]
+        for folder, attempt in self._folders.items():
+            if attempt not in kept_attempts:
+                self._delete(folder, f"because only those of {_KEPT_ATTEMPTS} attempts are kept")
+
+    def _list_holders(self) -> list[room.SpaceHolder]:
+        """Include what other ranks have kept, or have just deleted, after which a second write may succeed."""
+        with self._tracker.paused():
+            with suppress(OSError):
+                self._folders |= replaced_saves.find_folders(self._tracker.ledger.read())
+            stores = dict.fromkeys(folder.parent for folder in self._folders)
+        return [
+            room.SpaceHolder(store, partial(self._free, store), partial(self._free_part, store)) for store in stores
+        ]
+
+    def _free(self, store: Path) -> None:
+        while self._free_part(store):
+            pass
+
+    def _free_part(self, store: Path) -> bool:
+        """Delete the oldest of the store's folders, and return whether there was one."""
+        reason = f"to make room for the script's save after step {training_of(self._rank).step}"
+        with self._tracker.paused():
+            return any(self._delete(folder, reason) for folder in list(self._folders) if folder.parent == store)
+
+    def _delete(self, folder: Path, reason: str) -> bool:
+        is_deleted = replaced_saves.delete(folder) and not folder.exists()
+        if is_deleted:
+            self._report(SAVE_NOT_KEPT, f"the earlier saves in {folder} were deleted {reason}", folder)
+        return is_deleted
+
+    # Telling the user
+
+    def _is_news(self, code: str, path: Path) -> bool:
+        reported = self._reported[code]
+        if path in reported or len(reported) >= _MAX_REPORTED:
+            return False
+        reported.add(path)
+        return True
+
+    def _report(self, code: str, what: str, folder: Path | None = None) -> None:
+        """Tell the console now, and the verdict later. It is no risk to the resume, so it ends no strict job."""
+        self._rank.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=str(folder or ""))
+        self._rank.report_change(what)

@@ -1,0 +1,294 @@
+"""A resumed script that has forgotten its best score does not destroy its best model."""
+
+import errno
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+from tests.support.restart.verification import start
+from tests.worker.hooked import install
+
+from zrun.core.host import file_system
+from zrun.core.ipc.events import RankEventKind
+from zrun.formats.script_saves import kept_files
+from zrun.restart.script_saves import hooks, native_files, room
+from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.watch.errors import failed_writes
+from zrun.watch.steps.training import StepSource, training_of
+
+__all__ = ["install", "start"]
+
+BEST = Path("out/best.pt")
+LAST = Path("out/last.pt")
+KEPT = Path("run/preserved/replaced-in-attempt-2")
+
+
+@pytest.fixture
+def begin(start, install):
+    """Starts an attempt, which resumes from last.pt unless it is the first, and trains for two steps."""
+
+    def begin(number, *loaded, **options):
+        attempt = start(number, **options)
+        install(attempt.rank, "safetensors-files", "safetensors-save")
+        Path("out").mkdir(exist_ok=True)
+        for path in (loaded or [LAST]) if number > 1 else []:
+            attempt.load(path)
+        return attempt.train(2)
+
+    return begin
+
+
+def read(root):
+    with hooks.installed_tracker().paused():
+        return {str(path.relative_to(root)): path.read_bytes() for path in Path(root).rglob("*") if path.is_file()}
+
+
+def best_files():
+    return {f"out/{name}": content for name, content in read("out").items() if name.startswith("best")}
+
+
+def news(attempt):
+    assert not [text for text in attempt.of(RankEventKind.WARNING, "message") if "was disabled" in text]
+    return attempt.of(RankEventKind.RESUME_RISK, "what")
+
+
+def in_place(attempt):
+    attempt.save(BEST)
+
+
+def into_an_open_file(attempt):
+    with BEST.open("wb") as file:
+        attempt.save(file)
+
+
+def atomically(attempt):
+    attempt.save("out/new.tmp")
+    Path("out/new.tmp").replace(BEST)
+
+
+def after_deleting(attempt):
+    BEST.unlink(missing_ok=True)
+    attempt.save(BEST)
+
+
+def as_a_copy(attempt):
+    attempt.save(LAST)
+    shutil.copyfile(LAST, BEST)
+
+
+def after_a_failed_rename(attempt):
+    """As `shutil.move` does from another file system."""
+    attempt.save("new.tmp")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "rename", lambda *paths: sys.audit("os.rename", *paths, -1, -1) or fail(errno.EXDEV))
+        shutil.move("new.tmp", BEST)
+
+
+def with_safetensors(attempt):
+    safetensors.torch.save_file(attempt.model.state_dict(), "out/best.safetensors")
+
+
+def in_a_folder(attempt, folder="out/best"):
+    """As `save_pretrained` does."""
+    Path(folder).mkdir(exist_ok=True)
+    Path(folder, "config.json").write_text(str(attempt.rank.attempt))
+    safetensors.torch.save_file(attempt.model.state_dict(), f"{folder}/model.safetensors")
+
+
+def in_a_cleared_folder(attempt):
+    shutil.rmtree("out/best", ignore_errors=True)
+    in_a_folder(attempt)
+
+
+def in_a_swapped_folder(attempt):
+    in_a_folder(attempt, "out/new")
+    if Path("out/best").exists():
+        Path("out/best").rename("out/old")
+    Path("out/new").rename("out/best")
+    shutil.rmtree("out/old", ignore_errors=True)
+
+
+def under_a_new_name(attempt):
+    earlier = list(Path("out").glob("best-*.pt"))
+    attempt.save(f"out/best-{attempt.rank.attempt}{len(attempt.events)}.pt")
+    for path in earlier:
+        path.unlink()
+
+
+def fail(code):
+    raise OSError(code, os.strerror(code))
+
+
+WRITERS = [
+    in_place,
+    into_an_open_file,
+    atomically,
+    after_deleting,
+    as_a_copy,
+    after_a_failed_rename,
+    with_safetensors,
+    in_a_folder,
+    in_a_cleared_folder,
+    in_a_swapped_folder,
+]
+
+
+def run_first(begin, write=in_place):
+    first = begin(1)
+    write(first)
+    first.save(LAST).train()
+    return best_files()
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+@pytest.mark.parametrize("write", [*WRITERS, under_a_new_name])
+def test_the_best_model_is_preserved_once_and_not_copied(begin, monkeypatch, write, has_links):
+    best = run_first(begin, write)
+    inodes = {Path(name).stat().st_ino for name in best}
+    if not has_links:
+        monkeypatch.setattr(kept_files, "link", lambda *_: fail(errno.EPERM))
+    second = begin(2)
+    for _ in range(1 if write is under_a_new_name else 2):
+        write(second)
+        second.save(LAST).train()
+
+    assert read(KEPT) == best
+    assert {(KEPT / name).stat().st_ino for name in best} == inodes
+    assert len(best_files()) == len(best)
+    assert all(content and content not in best.values() for content in best_files().values())
+    (what,) = news(second)
+    assert f"The earlier version is in {KEPT.absolute()}/out/best" in what
+
+
+def test_the_loaded_series_and_files_without_weights_are_replaced_as_ever(begin):
+    def save(attempt):
+        if LAST.exists():
+            LAST.replace("out/previous.pt")
+        attempt.save(LAST).save("out/second.pt")
+        torch.save({"scores": torch.ones(3)}, "out/predictions.pt")
+        attempt.train()
+
+    save(first := begin(1))
+    save(first)
+    save(second := begin(2, LAST, "out/second.pt"))
+    assert (news(second), Path("run/preserved").exists()) == ([], False)
+
+
+@pytest.mark.parametrize("loaded", [LAST, "out/epoch-3/model.pt"])
+def test_a_rotation_frees_its_files(begin, loaded):
+    def save(attempt, epoch):
+        Path(f"out/epoch-{epoch}").mkdir()
+        attempt.save(LAST if loaded == LAST else f"out/epoch-{epoch}/average.pt").save(f"out/epoch-{epoch}/model.pt")
+        shutil.rmtree(f"out/epoch-{epoch - 2}", ignore_errors=True)
+        attempt.train()
+
+    first = begin(1)
+    for epoch in (1, 2, 3):
+        save(first, epoch)
+    second = begin(2, loaded)
+    for epoch in (4, 5, 6):
+        save(second, epoch)
+    assert (news(second), Path("run/preserved").exists()) == ([], False)
+
+
+def test_the_script_can_read_its_best_model_before_and_after_it_replaces_it(begin):
+    best = run_first(begin)
+    BEST.chmod(0o640)
+    second = begin(2)
+    torch.load(BEST)
+    assert best_files() == best
+    second.save(BEST)
+    assert torch.load(BEST)["0.weight"].equal(second.model[0].weight)
+    assert (read(KEPT), BEST.stat().st_mode & 0o777) == (best, 0o640)
+
+
+def test_a_save_that_fails_midway_spares_it_for_good(begin):
+    best = run_first(begin)
+    begin(2)
+    with pytest.raises(AttributeError):
+        torch.save({"model": lambda: 0}, BEST)
+    begin(3).save(BEST)
+    assert (read(KEPT), [path.name for path in KEPT.parent.iterdir()]) == (best, [KEPT.name])
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin, is_killed):
+    best = run_first(begin, with_safetensors)
+    attempt = begin(2)
+    if is_killed:
+        hooks.report(FileEvent(Operation.WRITE, Path("out/best.safetensors").absolute()))
+        attempt = begin(3)
+    else:
+        with pytest.raises(KeyError):
+            native_files._save(("", "filename"), lambda *_: None, lambda **_: {}["x"], filename="out/best.safetensors")
+    assert best_files() == best
+    with_safetensors(attempt)
+    assert read(KEPT) == best != best_files()
+
+
+def test_only_the_last_three_attempts_keep_their_copies(begin):
+    run_first(begin)
+    for number in range(2, 7):
+        attempt = begin(number).save(BEST).save(LAST).train()
+    assert sorted(path.name[-1] for path in KEPT.parent.iterdir()) == ["4", "5", "6"]
+    assert f"{KEPT.parent.absolute()}/replaced-in-attempt-3 were deleted" in news(attempt)[0]
+
+
+@pytest.mark.parametrize("write", [in_place, in_a_folder, in_a_cleared_folder])
+def test_on_another_file_system_it_stays_near_but_outside_the_output(begin, monkeypatch, write):
+    best = run_first(begin, write)
+
+    def within_disk(transfer):
+        return lambda path, place: fail(errno.EXDEV) if "preserved" in place.parts else transfer(path, place)
+
+    monkeypatch.setattr(kept_files, "link", within_disk(kept_files.link))
+    monkeypatch.setattr(kept_files, "move", within_disk(kept_files.move))
+    write(second := begin(2))
+    folder = Path(".zrun-preserved/run", KEPT.name).absolute()
+    assert (read(folder), len(read("out")), KEPT.parent.exists()) == (best, len(best) + 1, False)
+    assert str(folder) in news(second)[0]
+
+
+@pytest.mark.parametrize("is_other_rank", [False, True])
+def test_a_save_that_lacks_room_gets_that_of_the_copies(begin, monkeypatch, is_other_rank):
+    run_first(begin)
+    second = begin(2, world_size=2).save(BEST)
+    if is_other_rank:
+        second = begin(2, rank=1, world_size=2)
+    monkeypatch.setattr(room, "current_rank", lambda: second.rank)
+    monkeypatch.setattr(failed_writes, "lacks_space", lambda _: KEPT.exists())
+    assert room.retry_if_disk_full(lambda: fail(errno.ENOSPC) if KEPT.exists() else "saved", LAST) == "saved"
+    assert f"{KEPT.absolute()} were deleted to make room" in news(second)[-1]
+
+
+@pytest.mark.parametrize("obstacle", ["no room", "hard links"])
+def test_a_file_that_cannot_be_renamed_is_overwritten_and_named(begin, monkeypatch, obstacle):
+    best = run_first(begin)
+    if obstacle == "no room":
+        monkeypatch.setattr(file_system, "free_bytes", lambda _: 100)
+    else:
+        os.link(BEST, "published.pt")
+    inode = BEST.stat().st_ino
+    (what,) = news(begin(2, strict=True).save(BEST))
+    assert ("could not preserve" in what, obstacle in what) == (True, True)
+    assert (BEST.stat().st_ino, best_files() == best) == (inode, False)
+
+
+@pytest.mark.parametrize("write", [in_place, atomically])
+def test_a_second_rank_does_not_replace_the_copy(begin, write):
+    best = run_first(begin)
+    for rank in (0, 1):
+        write(begin(2, rank=rank, world_size=2))
+    assert read(KEPT) == best != best_files()
+
+
+def test_a_framework_is_left_alone(start):
+    start(1).train(2).save("best.pt").save().train()
+    second = start(2).load().train(2)
+    training_of(second.rank).source = StepSource.FRAMEWORK
+    second.save("best.pt")
+    assert not Path("run/preserved").exists()
