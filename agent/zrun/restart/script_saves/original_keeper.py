@@ -88,7 +88,7 @@ class OriginalKeeper:
     def _begin(self, first_attempt: int) -> None:
         ledger = self._tracker.ledger
         # A script may start new workers for each stage of its training.
-        events = (entry["event"] for entry in ledger.read() if entry["attempt"] == ledger.attempt)
+        events = (entry["event"] for entry in ledger.read_attempt())
         has_workers = self._rank.is_spawned_worker or self._tracker.resumption.has_workers
         if has_workers and originals.GONE_ON in events:
             return
@@ -141,7 +141,7 @@ class OriginalKeeper:
             if was_active and self._store is not None:
                 ledger = self._tracker.ledger
                 ledger.append(originals.GONE_ON)
-                if originals.find_open_restart(ledger.read()) is None:
+                if originals.find_open_restart([*self._tracker.entries, *ledger.read_attempt()]) is None:
                     self._store.delete()
 
     # The script's operations

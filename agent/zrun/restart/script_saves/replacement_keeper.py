@@ -164,8 +164,8 @@ class ReplacementKeeper:
             # One rank may load for all.
             loaded = self._loaded | {
                 Path(entry["path"])
-                for entry in self._tracker.ledger.read()
-                if entry["attempt"] == self._rank.attempt and entry["event"] == "resumed" and "path" in entry
+                for entry in self._tracker.ledger.read_attempt()
+                if entry["event"] == "resumed" and "path" in entry
             }
             job_folders = (self._workdir, self._tracker.handover.backup_dir.parent.resolve())
             self._other_saves = (progress, OtherSaves(self._files, loaded, self._tracker.entries, job_folders))

@@ -11,6 +11,7 @@ The source is the ledger. Each entry is a dict with `attempt`, `rank` and `event
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -25,6 +26,8 @@ EARLY_FOLDER: Final = "made-early"
 """A ledger event: the folder `path` was made after that many backward `passes`, but before any step."""
 EARLY_SAVES_CUT: Final = "early-saves-cut"
 """A ledger event: the rank has written too many files before any step, so its further ones are not recorded."""
+CACHED_PATHS: Final = 1 << 14
+"""A script may rewrite thousands of files in each save, so what is derived from a path alone is cached."""
 
 
 class SaveId(NamedTuple):
@@ -56,6 +59,12 @@ Files = dict[Path, SavedFile]
 """Saved files by their resolved paths, in the order in which they got those paths."""
 
 
+@lru_cache(maxsize=CACHED_PATHS)
+def path_of(name: str) -> Path:
+    """Return the same object for a recent name. Parsing, hashing and comparing new ones would dominate a replay."""
+    return Path(name)
+
+
 def existing_saved_files(entries: Sequence[Entry]) -> Files:
     """Return the saved files that exist after all these entries.
 
@@ -63,31 +72,34 @@ def existing_saved_files(entries: Sequence[Entry]) -> Files:
     Logs are included, with the kind OTHER, only if the job has visible steps.
     """
     has_steps = any(entry["event"] == "stepped" for entry in entries)
-    files: Files = {}
+    last_writes: dict[str, Entry] = {}
 
     for entry in entries:
         match entry["event"]:
             case "written":
-                path = Path(entry["path"])
-                previous = files.pop(path, None)  # so that it is added again as the newest
+                previous = last_writes.pop(entry["path"], None)  # so that it is added again as the newest
                 is_of_set_up = previous is None and entry["setup"] and has_steps
                 if not is_of_set_up:
-                    kind = Kind(entry["kind"])
-                    step = entry.get("step", 0)
-                    is_early = "passes" in entry
-                    holds = None if entry.get("holds") is None else Holds(entry["holds"])
-                    save = save_of(entry)
-                    files[path] = SavedFile(entry["attempt"], entry["rank"], kind, save, step, is_early, holds)
+                    last_writes[entry["path"]] = entry
             case "logged" if has_steps:
-                files[Path(entry["path"])] = SavedFile(entry["attempt"], entry["rank"], Kind.OTHER)
+                last_writes[entry["path"]] = entry
             case "moved":
-                if file := files.pop(Path(entry["path"]), None):
-                    target = Path(entry["target"])
-                    files.pop(target, None)
-                    files[target] = file
+                if write := last_writes.pop(entry["path"], None):
+                    last_writes.pop(entry["target"], None)
+                    last_writes[entry["target"]] = write
             case "removed":
-                files.pop(Path(entry["path"]), None)
-    return files
+                last_writes.pop(entry["path"], None)
+    return {path_of(name): _describe_file(write) for name, write in last_writes.items()}
+
+
+def _describe_file(write: Entry) -> SavedFile:
+    if write["event"] == "logged":
+        return SavedFile(write["attempt"], write["rank"], Kind.OTHER)
+    holds = None if write.get("holds") is None else Holds(write["holds"])
+    kind = Kind(write["kind"])
+    return SavedFile(
+        write["attempt"], write["rank"], kind, save_of(write), write.get("step", 0), "passes" in write, holds
+    )
 
 
 def without_put_back(entries: Sequence[Entry]) -> list[Entry]:

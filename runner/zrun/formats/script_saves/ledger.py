@@ -6,19 +6,22 @@ the files by the progress of the training, which the ranks have in common. Their
 
 import json
 import os
+import re
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host.private_files import open_append
-from zrun.core.release import stamp, without_stamp
+from zrun.core.release import KEY, stamp
 from zrun.core.storage import reads
 
 _NAME: Final = "saved-work.jsonl"
 _EVENTS_WITH_PROGRESS: Final = frozenset({"written", "made", "made-early", "moved", "removed", "continued"})
 """Their `step` or `passes` says how far the rank was. Another event's may be that of a state that it has only tried."""
+_LINES_PER_PARSE: Final = 1000
 
 Entry = dict[str, Any]
 """Has `event`, `attempt` and `rank`. The other keys depend on the event, and readers ignore unknown events."""
@@ -88,9 +91,25 @@ class Ledger:
 
         Within an attempt, each node's entries keep their order. Within a step, the order between nodes is unknown.
         """
+        return self._merge(bytes.splitlines)
+
+    def read_attempt(self) -> list[Entry]:
+        """Return the entries of this attempt, without parsing the others, of which there may be very many."""
+        mark = re.compile(rb'"attempt": ?%d\b' % self.attempt)
+
+        def split_from_first_mark(content: bytes) -> list[bytes]:
+            first = mark.search(content)
+            return content[content.rfind(b"\n", 0, first.start()) + 1 :].splitlines() if first else []
+
+        return [entry for entry in self._merge(split_from_first_mark) if entry["attempt"] == self.attempt]
+
+    def _merge(self, split: Callable[[bytes], list[bytes]]) -> list[Entry]:
         nodes = [folder for folder in reads.list_folder(self.node_dir.parent) if folder.name.startswith("node-")]
         files = [folder / _NAME for folder in sorted({self.node_dir, *nodes})]
-        positioned = [pair for file in files if reads.exists(file) for pair in _read_with_positions(file)]
+        entries_by_node = [list(_parse(split(file.read_bytes()))) for file in files if reads.exists(file)]
+        if len(entries_by_node) == 1:
+            return sorted(entries_by_node[0], key=itemgetter("attempt"))
+        positioned = [pair for entries in entries_by_node for pair in _add_positions(entries)]
         return [entry for _, entry in sorted(positioned, key=itemgetter(0))]
 
     def read_earlier_attempts(self) -> list[Entry]:
@@ -101,14 +120,26 @@ class Ledger:
         return [entry for entry in entries if entry["attempt"] < self.attempt]
 
 
-def _read_with_positions(file: Path) -> Iterator[tuple[tuple[int, int, int], Entry]]:
+def _parse(lines: list[bytes]) -> Iterator[Entry]:
+    """Yield the entries without their stamps. Parsing many lines in one call is twice as fast."""
+    for start in range(0, len(lines), _LINES_PER_PARSE):
+        batch = list(filter(None, lines[start : start + _LINES_PER_PARSE]))
+        try:
+            entries = json.loads(b"[%b]" % b",".join(batch))
+        except ValueError:
+            entries = []
+            for line in batch:
+                with suppress(ValueError):  # truncated by a crash or a full disk
+                    entries.append(json.loads(line))
+        for entry in entries:
+            entry.pop(KEY, None)
+        yield from entries
+
+
+def _add_positions(entries: list[Entry]) -> Iterator[tuple[tuple[int, int, int], Entry]]:
     """Yield a node's entries, each after its attempt and the most steps and backward passes that the node had shown."""
     progress_by_attempt: dict[int, tuple[int, int]] = {}
-    for line in file.read_bytes().splitlines():
-        try:
-            entry = without_stamp(json.loads(line))
-        except ValueError:
-            continue  # truncated by a crash or a full disk
+    for entry in entries:
         progress = progress_by_attempt.get(entry["attempt"], (0, 0))
         if entry["event"] == "stepped":  # it follows the set-up of every node
             progress = max(progress, (1, 0))

@@ -16,12 +16,18 @@ are in that file. It returns None if that is unknown, as when a background threa
 """
 
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
+from typing import Final
 
 from zrun.formats.script_saves.file_types import Holds, Kind
-from zrun.formats.script_saves.history import EARLY_FOLDER, EARLY_SAVES_CUT, SaveId, save_of
+from zrun.formats.script_saves.history import EARLY_FOLDER, EARLY_SAVES_CUT, SaveId, path_of, save_of
 from zrun.formats.script_saves.ledger import Entry
-from zrun.formats.script_saves.saves import Save
+from zrun.formats.script_saves.saves import OCCASIONAL, FileRoles, Save
+
+# Calling an enum is slow.
+_kind_of: Final = cache(Kind)
+_holds_of: Final = cache(Holds)
 
 
 def replay_saves(entries: Sequence[Entry]) -> list[Save]:
@@ -55,6 +61,36 @@ def replay_early_saves(entries: Sequence[Entry]) -> list[Save]:
     return sorted(replay.saves.values(), key=lambda save: save.id)
 
 
+class _StateFiles:
+    """Follows the `state_files` of a save while later ones take its files, in constant time for each."""
+
+    def __init__(self, save: Save) -> None:
+        self._save = save
+        self._roles = FileRoles(save)
+        self._plain_files: set[Path] | None = None
+        """Those that are no copy of the best model. They are listed only if such a copy is asked for."""
+
+    def __contains__(self, path: Path) -> bool:
+        if not self._roles.may_hold_state(path):
+            return False
+        if not OCCASIONAL.search(path.name):
+            return True
+        if self._plain_files is None:
+            self._plain_files = set(filter(self._is_plain, self._save.files))
+        return not self._plain_files
+
+    def add(self, path: Path) -> None:
+        if self._plain_files is not None and self._is_plain(path):
+            self._plain_files.add(path)
+
+    def discard(self, path: Path) -> None:
+        if self._plain_files:
+            self._plain_files.discard(path)
+
+    def _is_plain(self, path: Path) -> bool:
+        return self._roles.may_hold_state(path) and not OCCASIONAL.search(path.name)
+
+
 class _Replay:
     """Builds the saves from the ledger, one entry at a time.
 
@@ -73,6 +109,8 @@ class _Replay:
         self.saves: dict[SaveId, Save] = {}
         self._world_sizes = world_sizes
         self._owners: dict[Path, Save] = {}
+        self._state_files: dict[Save, _StateFiles] = {}
+        """Made when a save first loses a file, and dropped if it is outdated."""
         self._loaded: dict[int, dict[Path, SaveId | None]] = {}
         """attempt -> each file that it has resumed from -> that file's save. Kept until its first step."""
 
@@ -90,7 +128,7 @@ class _Replay:
             case "moved":
                 self._move(entry, current)
             case "resumed" if "path" in entry:
-                self._loaded.setdefault(current.attempt, {})[Path(entry["path"])] = save_of(entry)
+                self._loaded.setdefault(current.attempt, {})[path_of(entry["path"])] = save_of(entry)
             case "stepped":
                 self._loaded.pop(current.attempt, None)
             case "continued" if current in self.saves:
@@ -98,9 +136,12 @@ class _Replay:
 
     def _add(self, entry: Entry, current: SaveId) -> None:
         """Add a file that was written, or a folder that was made, to the save of the current step."""
-        save = self.saves.setdefault(current, Save(current, world_size=self._world_sizes.get(current.attempt)))
+        if (save := self.saves.get(current)) is None:
+            save = Save(current, world_size=self._world_sizes.get(current.attempt))
+            self.saves[current] = save
+        self._state_files.pop(save, None)
         save.writer_ranks.add(entry["rank"])
-        path = Path(entry["path"])
+        path = path_of(entry["path"])
         if entry["event"] == "made":
             save.created_folders.add(path)
             save.created_paths.add(path)
@@ -108,11 +149,11 @@ class _Replay:
 
         self._release(path, by=save)
         self._owners[path] = save
-        save.files[path] = Kind(entry["kind"])
+        save.files[path] = _kind_of(entry["kind"])
         save.layout.add(path)
         if entry.get("holds") is not None:  # zrun has seen whether it has weights or an optimizer's state
-            save.contents_by_file[path] = Holds(entry["holds"])
-        if save_of(entry) is None:  # it may have been written in the background, with another step's weights
+            save.contents_by_file[path] = _holds_of(entry["holds"])
+        if not entry.get("save"):  # it may have been written in the background, with another step's weights
             save.is_foreground = False
         if entry.get("new"):
             save.created_paths.add(path)
@@ -122,13 +163,13 @@ class _Replay:
 
         The exception is a script that loads a save and at once writes it again. The file is then still that save's.
         """
-        path = Path(entry["path"])
+        path = path_of(entry["path"])
         owner = self._owners.get(path)
         if owner is not None and owner.id != save_of(entry):
             self._release(path, by=self.saves.get(current))
 
     def _remove(self, entry: Entry, current: SaveId) -> None:
-        path = Path(entry["path"])
+        path = path_of(entry["path"])
         owner = self._owners.get(path)
         if owner is None:
             return
@@ -142,20 +183,26 @@ class _Replay:
 
     def _move(self, entry: Entry, current: SaveId) -> None:
         """Follow a rename. The file stays with its save, and any file that it overwrites is released."""
-        source = Path(entry["path"])
+        source = path_of(entry["path"])
         owner = self._owners.get(source)
         if owner is None:
             return
 
-        target = Path(entry["target"])
+        target = path_of(entry["target"])
         self._release(target, by=self.saves.get(current))
         self._owners[target] = self._owners.pop(source)
         owner.files[target] = owner.files.pop(source)
+        if owner.contents_by_file.get(source) or owner.contents_by_file.get(target):
+            self._state_files.pop(owner, None)  # the checkpoint may be in another folder now
         if source in owner.contents_by_file:
             owner.contents_by_file[target] = owner.contents_by_file.pop(source)
+        if (state_files := self._state_files.get(owner)) is not None:
+            state_files.discard(source)
+            state_files.add(target)
 
         if owner.id == current:  # the save is still under way, and gives a file its final name
-            owner.layout = (owner.layout - {source}) | {target}
+            owner.layout.discard(source)
+            owner.layout.add(target)
             if entry.get("new"):
                 owner.created_paths.add(target)
 
@@ -166,6 +213,13 @@ class _Replay:
             return
         if owner is by:
             owner.layout.discard(path)  # as if the save had never written it
-        elif path in owner.state_files:  # it held training state, unlike a log or a plot
+        elif path in self._find_state_files(owner):  # it held training state, unlike a log or a plot
             owner.lost_files.add(path)
         del owner.files[path]
+        if (state_files := self._state_files.get(owner)) is not None:
+            state_files.discard(path)
+
+    def _find_state_files(self, save: Save) -> _StateFiles:
+        if save not in self._state_files:
+            self._state_files[save] = _StateFiles(save)
+        return self._state_files[save]

@@ -14,11 +14,13 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
 from zrun.formats.script_saves.file_types import Holds, Kind, is_temporary
-from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.history import CACHED_PATHS, SaveId
 
 FULL: Final = Holds.WEIGHTS | Holds.OPTIMIZER
 TENSOR_FORMATS: Final = (".safetensors", ".distcp")
@@ -70,9 +72,24 @@ class Save:
     @property
     def state_files(self) -> list[Path]:
         """The files with training state, except temporary ones. A copy of the best model counts only if it is alone."""
-        candidates = [path for path, kind in self.files.items() if kind is Kind.STATE and not _has_temporary_name(path)]
-        candidates = [path for path in candidates if not self.is_side_file(path)]
+        roles = FileRoles(self)
+        candidates = list(filter(roles.may_hold_state, self.files))
         return [path for path in candidates if not OCCASIONAL.search(path.name)] or candidates
+
+
+class FileRoles:
+    """Tells which files belong to a save's checkpoint, each in constant time.
+
+    It is outdated once the save gets another folder, or its files with weights or an optimizer's state change.
+    """
+
+    def __init__(self, save: Save) -> None:
+        self._save = save
+        self._is_outside_by_folder: dict[tuple[str, Holds], bool] = {}
+
+    def may_hold_state(self, path: Path) -> bool:
+        """Whether one of the save's `files` is among its `state_files`, or else is a copy of the best model."""
+        return self._save.files[path] is Kind.STATE and not self.is_side_file(path) and not _has_temporary_name(path)
 
     def is_side_file(self, path: Path) -> bool:
         """Whether the file is no part of the checkpoint, although it was written with it, like `eval/scores.pt`.
@@ -80,19 +97,34 @@ class Save:
         Such a file holds nothing trained, or is a safetensors export of weights that the checkpoint has too. It lies
         neither beside the checkpoint nor in a folder that the save has made.
         """
-        contents = self.contents_by_file.get(path)
-        may_be_export = path.suffix == ".safetensors" and contents == Holds.WEIGHTS
-        if (contents != Holds(0) and not may_be_export) or any(map(path.is_relative_to, self.created_folders)):
+        contents = self._save.contents_by_file.get(path)
+        may_be_export = contents == Holds.WEIGHTS and path.suffix == ".safetensors"
+        if (contents != 0 and not may_be_export) or path in self._save.created_folders:
             return False
 
+        needed = FULL if may_be_export else Holds.WEIGHTS
+        key = (str(path).rpartition("/")[0], needed)  # `path.parent` is several times slower
+        if key not in self._is_outside_by_folder:
+            self._is_outside_by_folder[key] = (
+                self._save.created_folders.isdisjoint(path.parents)
+                and path.parent not in self._contents_by_folder
+                and any(needed in holds for holds in self._kinds_of_contents)
+            )
+        return self._is_outside_by_folder[key]
+
+    @cached_property
+    def _contents_by_folder(self) -> dict[Path, Holds]:
         # Only the files of `torch.save` show where the checkpoint is. The other formats often have a subfolder of it.
         contents_by_folder: defaultdict[Path, Holds] = defaultdict(lambda: Holds(0))
-        for file, holds in self.contents_by_file.items():
+        for file, holds in self._save.contents_by_file.items():
             is_best_model = holds == Holds.WEIGHTS and OCCASIONAL.search(file.name)
             if holds and file.suffix not in TENSOR_FORMATS and not is_best_model:
                 contents_by_folder[file.parent] |= holds
-        needed = FULL if may_be_export else Holds.WEIGHTS
-        return path.parent not in contents_by_folder and any(needed in holds for holds in contents_by_folder.values())
+        return contents_by_folder
+
+    @cached_property
+    def _kinds_of_contents(self) -> set[Holds]:
+        return set(self._contents_by_folder.values())
 
 
 # Recognizing a save that was cut off
@@ -127,7 +159,7 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
         is_comparable = other.finished and other.is_foreground and other.world_size == save.world_size
         if not is_comparable:
             continue
-        other_patterns = _patterns({path for path in other.layout if not other.is_side_file(path)})
+        other_patterns = _patterns(set(filterfalse(FileRoles(other).is_side_file, other.layout)))
         # Two saves are similar if they have a kind of file or of folder in common.
         if own_patterns & other_patterns or own_folders & {pattern(path.parent) for path in other.layout}:
             # For Counters, `&` keeps the smaller count of each pattern.
@@ -147,11 +179,13 @@ def named_best(path: Path) -> tuple[bool, bool]:
     return bool(OCCASIONAL.search(path.name)), bool(OCCASIONAL.search(path.parent.name))
 
 
+@lru_cache(maxsize=CACHED_PATHS)
 def pattern(path: Path | str) -> str:
     """Return what the names of one file have in common across saves: `step-20/model.pt` -> `step-N/model.pt`."""
     return re.sub(r"\d+", "N", str(path))
 
 
+@lru_cache(maxsize=CACHED_PATHS)
 def _has_temporary_name(path: Path) -> bool:
     """Whether the file, or the folder in which it is staged, has a temporary name such as `tmp-checkpoint-20`."""
     if is_temporary(path):

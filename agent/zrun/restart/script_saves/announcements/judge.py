@@ -137,7 +137,8 @@ class SaveJudge:
 
         For example, a script may end by writing only its weights to the file that held its full checkpoint.
         """
-        overwritten_files = [path for path in save.state_files if path in announced.state_files]
+        announced_files = set(announced.state_files)
+        overwritten_files = [path for path in save.state_files if path in announced_files]
         # A file that is still incomplete does not show yet what the new save holds.
         if overwritten_files and all(map(file_types.is_complete, overwritten_files)):
             is_export = latest.is_export(save)

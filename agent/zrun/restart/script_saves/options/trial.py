@@ -113,7 +113,7 @@ class OptionTrial:
         return self._refuse(ZrunError, summary, is_last=is_last, place=place, conflict=self.conflicts.find(error))
 
     def _has_opened(self) -> bool:
-        entries = [entry for entry in self._ledger.read() if entry["attempt"] == self._rank.attempt]
+        entries = self._ledger.read_attempt()
         return self._checkpoint is not None and outcomes.has_opened(entries, self._checkpoint.step)
 
     def _refusal_of_opened(self, error: BaseException | None, outcome: str) -> ZrunError | None:

@@ -104,7 +104,7 @@ class ResumeEvidence:
     # The reads of all processes
 
     def events_of_attempt(self) -> set[str]:
-        return {entry["event"] for entry in self._entries_of_attempt()}
+        return {entry["event"] for entry in self._ledger.read_attempt()}
 
     def has_any_rank_loaded(self) -> bool:
         return not self.events_of_attempt().isdisjoint({"resumed", "warmed-up"})
@@ -133,10 +133,7 @@ class ResumeEvidence:
         return max(reads, key=lambda read: (read[0].step, read[0].attempt), default=None)
 
     def _reads_of_attempt(self) -> list[Entry]:
-        return [entry for entry in self._entries_of_attempt() if entry["event"] in {"resumed", "read"}]
-
-    def _entries_of_attempt(self) -> list[Entry]:
-        return [entry for entry in self._ledger.read() if entry["attempt"] == self._rank.attempt]
+        return [entry for entry in self._ledger.read_attempt() if entry["event"] in {"resumed", "read"}]
 
     # The saves of earlier attempts
 

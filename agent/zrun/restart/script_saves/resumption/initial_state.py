@@ -51,7 +51,4 @@ class InitialState:
 
     def was_loaded(self) -> bool:
         """Return whether any rank of this attempt has begun with another state. A rank's own shards may be empty."""
-        attempt = self._rank.attempt
-        return attempt > 1 and any(
-            entry["event"] == _LOADED and entry["attempt"] == attempt for entry in self._ledger.read()
-        )
+        return self._rank.attempt > 1 and any(entry["event"] == _LOADED for entry in self._ledger.read_attempt())

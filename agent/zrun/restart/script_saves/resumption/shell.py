@@ -270,7 +270,7 @@ class Resumption:
 
     def last_step_of_attempt(self) -> int | None:
         """Return the last step that the ledger has of this attempt, or None if no process of it has trained yet."""
-        return history.last_step(self._ledger.read(), self._rank.attempt)
+        return history.last_step(self._ledger.read_attempt(), self._rank.attempt)
 
     def follow_earlier_stage(self, step: int) -> None:
         """Call in a worker if earlier processes of this attempt have trained until `step`, which settles the resume."""
