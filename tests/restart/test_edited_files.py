@@ -1,4 +1,7 @@
-"""Which changes of files stop an automatic restart. The attempts run in this process, under the real hooks."""
+"""Which changes of files stop an automatic restart. The attempts run in this process, under the real hooks.
+
+No module is copied here. test_served_files.py has the restarts that run such copies.
+"""
 
 import errno
 import fileinput
@@ -80,7 +83,7 @@ def job(tmp_path, monkeypatch, install):
     monkeypatch.setattr(reads, "PAUSE_S", 0)
     monkeypatch.setattr(hooks._steps, "rank", None)
     make("train.py", "model.py", "settings.yaml")
-    install(RankContext(0, 1, 1, RankSettings()), "edited-files")
+    install(RankContext(0, 1, 1, RankSettings(disable_hooks=["module-copies"])), "edited-files")
     yield Job(tmp_path, monkeypatch)
     hooks._listeners.clear()
 

@@ -34,7 +34,7 @@ def handle_command(context: EventContext, command: Command) -> None:
     signal = str(command.options.get("signal") or "TERM")
 
     if command.what in ("restart", "resume", "relaunched"):
-        note_request(context.job, is_unasked=bool(command.options.get("unasked")))
+        note_request(context.job, is_unasked=bool(command.options.get("unasked")), is_launch=command.what != "restart")
 
     match command.what:
         case "stop":
