@@ -239,6 +239,20 @@ def test_a_library_reads_inputs_too(job, name):
     job.stops(f"{name} was edited")
 
 
+@pytest.mark.parametrize("read", [use, read_in_library])
+@pytest.mark.parametrize(
+    ("text", "is_input"),
+    [("# keys\nexport TOKEN=swordfish\n", True), ("TOKEN = swordfish", True), ("0.5\n", False), ("", False)],
+)
+def test_a_hidden_file_is_an_input_if_it_sets_variables(job, read, text, is_input):
+    Path(".hidden").write_text(text)
+    job.start()
+    read(".hidden")
+    job.edit(".hidden")
+    job.stops(".hidden was edited") if is_input else job.restarts()
+    assert "swordfish" not in (job.root / "run/node-a" / record.NAME).read_text()
+
+
 def test_a_document_that_the_job_rewrites_is_no_input(job):
     make("report.md")
     job.start()

@@ -170,7 +170,8 @@ class InputRecorder:
                 return
             content = self._served[file] if file in self._served else Path(file).read_bytes()
             self._seen.add(file)
-            if b"\0" not in content:  # a text file has no null bytes
+            is_text = b"\0" not in content
+            if is_text and not self.selection.is_signal(file, content):
                 self._add_version(file, content, 0.0 if file in self._served else status.st_mtime, module)
 
     def _add_version(self, file: str, content: bytes, modified_at: float, module: str) -> None:

@@ -1,6 +1,7 @@
 """Says by its path whether a file can be an input of the job."""
 
 import os
+import re
 import sys
 from collections.abc import Iterable
 from typing import Final
@@ -11,6 +12,7 @@ from zrun.watch.process import own_modules
 
 _DOCUMENT_SUFFIXES: Final = (".md", ".markdown", ".rst", ".adoc")
 _DOCUMENT_NAMES: Final = ("README", "LICENSE", "CHANGELOG")
+_ASSIGNMENT: Final = re.compile(rb"^(export +)?[A-Z_][A-Z0-9_]* *=", re.MULTILINE)
 _GENERATED_IN: Final = (
     env.RUN_DIR,
     env.SHM_DIR,
@@ -42,8 +44,14 @@ class InputSelection:
         if file in self.named:
             return not file.startswith(("/dev/fd/", "/dev/std", "/proc/"))
         # Hidden folders and installed packages have the settings of tools.
-        is_of_tool = "/." in inner_path or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
+        folder = inner_path.rpartition("/")[0]
+        is_of_tool = "/." in folder or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
         return bool(root) and not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
+
+    def is_signal(self, file: str, content: bytes) -> bool:
+        """Whether it is a hidden file by which another process may steer the job. One like `.env` sets variables."""
+        is_hidden = file.rpartition("/")[2].startswith(".") and not file.endswith(".py")
+        return is_hidden and file not in self.named and not _ASSIGNMENT.search(content)
 
     def is_document(self, file: str) -> bool:
         """Whether the file is an input only if the user's own code reads it, as a prompt. No argument names it."""
