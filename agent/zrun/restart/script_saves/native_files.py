@@ -20,10 +20,12 @@ from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.restart.script_saves import contents, hooks, room
 from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
+from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.restart.script_saves.recording.archives import Archives
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
+from zrun.watch.steps.training import training_of
 
 _Examine = Callable[[Any, contents.Trained], Holds]
 _MAX_BUFFERS: Final = 4
@@ -57,6 +59,11 @@ def _save_shards(
 ) -> dynamo.Observation:
     """Observe a save of DCP, which runs at the `yield`, and tell the recorder what its shards hold."""
     folder = real_path(getattr(storage_writer, "path", None))
+    if training_of(tracker.rank).uses_session:
+        _, error = yield
+        if error is None:
+            tracker.rank.part(FinalWeights).script_saved(state_dict, folder, contents.contents_of)
+        return
     if not tracker.is_tracking_thread or folder is None:
         return
     # DCP also saves objects that zrun cannot look into. So if nothing is found, the contents stay unknown.
@@ -102,7 +109,9 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
     tracker = hooks.current()
     if tracker is None:
         hooks.report_under_session(partial(_describe_write, value, file))
-        return write()
+        result = write()
+        _report_final_weights(value, file, examine)
+        return result
     # The pause keeps the write's own file events from reporting this save a second time.
     with tracker.paused():
         with tracker.guard:
@@ -125,6 +134,17 @@ def _report_failure(tracker: Tracker, file: object) -> None:
     if (path := real_path(file)) is not None:
         for listener in tracker.failure_listeners:
             listener(path)
+
+
+def _report_final_weights(value: object, file: object, examine: _Examine) -> None:
+    """Report a complete save of a Session's script. One into memory stores nothing."""
+    tracker = hooks.installed_tracker()
+    if tracker is None or tracker.is_paused or tracker.rank.is_forked_child or isinstance(file, io.BytesIO):
+        return
+    with tracker.guard:
+        path = real_path(file) or real_path(getattr(file, "name", None))
+        if path is None or path.suffix != ".distcp":  # `_save_shards` reports DCP's save as a whole
+            tracker.rank.part(FinalWeights).script_saved(value, path, examine)
 
 
 def _describe_write(value: object, file: object) -> FileEvent | None:

@@ -419,6 +419,11 @@ class CheckpointManager:
         self._saved_step = None
         return self.save_now(progress)
 
+    @property
+    def last_error(self) -> CheckpointError | None:
+        """Why the newest save whose result is known has failed, or None if it has succeeded."""
+        return self._last_error if self._failures else None
+
     def finish(self) -> None:
         """Wait for the save in progress, if any, and free its copy of the state."""
         with in_phase(self._context, Phase.SAVE):
@@ -525,6 +530,7 @@ class NoCheckpoints:
 
     on_end: Callable[[SaveOutcome], object] | None = None
     unshared = False
+    last_error: CheckpointError | None = None
     frozen_save_policy: FrozenSaves | None = None
     default_milestones: DefaultMilestones | None = None
 

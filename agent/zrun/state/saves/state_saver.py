@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from zrun.core import env
 from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings
@@ -78,6 +79,8 @@ class StateSaver(Saver):
         self._memory: MemoryTier | NoMemoryTier = NoMemoryTier()
         self.after_snapshot: Callable[[], object] | None = None
         """Called at each safe point, before any save."""
+        self.after_last_save: Callable[[int, CheckpointError | None], object] | None = None
+        """Called with the step and the error, if any, of each save after the last step."""
 
         # When a checkpoint is due
         self.policy = DiskPolicy()
@@ -319,13 +322,17 @@ class StateSaver(Saver):
         """Save the last step and wait. It gets no snapshot: a job that resumed from one would end without saving."""
         self.save_due = False
         if not script_owns_exit(self._context):
-            self.checkpoints.save_now(self._progress())
+            self._report_last_save(is_saved=self.checkpoints.save_now(self._progress()))
 
     def save_again(self) -> None:
         """Save after the loop and wait. The state may have changed since the last step, so older copies are dropped."""
         if not script_owns_exit(self._context):
             self._memory.supersede(self._position.step)
-            self.checkpoints.save_again(self._progress())
+            self._report_last_save(is_saved=self.checkpoints.save_again(self._progress()))
+
+    def _report_last_save(self, *, is_saved: bool) -> None:
+        if self.after_last_save is not None:
+            self.after_last_save(self._position.step, None if is_saved else self.checkpoints.last_error)
 
     def finish(self) -> None:
         """Wait for the save in progress."""

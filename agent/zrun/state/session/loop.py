@@ -30,6 +30,7 @@ from zrun.restart.losses import LossMonitor, NoLossMonitor
 from zrun.restart.resume.optimizer_settings import KEY as OPTIMIZER
 from zrun.restart.resume.optimizer_settings import Built, OptimizerSettings
 from zrun.restart.resume.settings import of_groups
+from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.restart.script_saves.hooks import session_begins
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.audit.lost_state import end_if_lost
@@ -94,6 +95,7 @@ class Loop:
         """Holds `run.state`, the values that the script wants saved."""
         self.updates = Updates(context)
         self.saver = StateSaver(context, self)
+        self._final_weights = context.part(FinalWeights)
         self._seed = context.part(RunSeed)
         self._rng = components.feeder.generators
         self._previewed: Progress | None = None
@@ -185,6 +187,14 @@ class Loop:
         # After a resume with another global batch size, the same data takes more or fewer steps.
         if context.heartbeat is not None and planned_steps is not None:
             context.heartbeat.set_total(planned_steps + self.feeder.added_steps)
+
+        if self.training.has_restored:  # the job has a checkpoint directory
+            optimizers = [*self.train_state.optimizers.values()]
+            self._final_weights.loop_began(optimizers, [*self.train_state.parameters().values()], self._locate)
+            self.saver.after_last_save = self._final_weights.last_save_ended
+
+    def _locate(self) -> tuple[int, int]:
+        return self.step, self.updates.count
 
     def _choose_seed(self) -> None:
         self._seed.choose(self._ranks, self._previewed)
@@ -509,6 +519,7 @@ class Loop:
         self.training.remove_saver(self.saver)
         self.updates.close()
         self.feeder.close()
+        self._final_weights.loop_ended()
         self._seed.loop_ended()
 
     def exit(self, error: BaseException | None) -> None:
@@ -518,6 +529,7 @@ class Loop:
         self.run_state.end_checks()
         self.updates.close()
         self.training.remove_saver(self.saver)
+        self._final_weights.loop_ended()
 
         if error is not None and report.is_failure(error):
             # Report now, because the script's cleanup may be slow. The report is final once the script has ended.

@@ -52,6 +52,7 @@ Errors
     An exception of the script is reported at once and then propagates. No collective is started, since a peer may be
     dead: the rank keeps its snapshots, and gives a save in progress ten seconds.
     A failed snapshot or audit is a warning. So is a failed save, until three have failed in a row.
+    If the last save fails, the script goes on, and the job fails at its end unless the script has saved weights.
     If checkpoints exist but none can be restored, every rank raises CheckpointError, and none starts over.
     A stop saves, and then raises SystemExit(0) from the loop, so that the code after it does not run. After Ctrl-C,
     it raises KeyboardInterrupt. If the script has a handler for the signal that caused the stop, that runs instead, and

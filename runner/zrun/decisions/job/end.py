@@ -13,7 +13,7 @@ cause, which `update_verdict` computes from the evidence so far.
 """
 
 from zrun.core.diagnosis.risk_consequences import describe_risk
-from zrun.core.diagnosis.risks import SPOILING_RESTART
+from zrun.core.diagnosis.risks import LAST_SAVE_FAILED, SPOILING_RESTART
 from zrun.core.states import ReasonCode
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
@@ -109,7 +109,8 @@ def advance_stopping(context: EventContext) -> None:
         return
 
     # The script has reached its end while SIGTERM was held back for its next save.
-    if request.hold_s and all(node.finished_unasked and node.attempt == attempt.number for node in members(job)):
+    may_succeed = request.hold_s and not attempt.has_lost_result
+    if may_succeed and all(node.finished_unasked and node.attempt == attempt.number for node in members(job)):
         context.attribute_time(Stage.RUNNING)
         succeed(context, attempt)
         return
@@ -141,6 +142,8 @@ def advance_stopping(context: EventContext) -> None:
 
 
 def _explain_fatal_risk(context: EventContext, risk: ResumeRisk) -> str:
+    if risk.code == LAST_SAVE_FAILED:
+        return risk.what
     # The user needs to see the script's error, and not the restart that has only shown what it would do.
     if (incident := find_unrepeated_incident(context.job)) is not None:
         return f"{incident.headline}: not retried: {risk.what}"

@@ -90,6 +90,7 @@ from zrun.decisions.job import (
     commands,
     end,
     hung_restart,
+    last_save,
     losses,
     persist,
     progress,
@@ -392,6 +393,7 @@ def _advance(context: EventContext) -> None:
             case Stage.PERSISTING:
                 persist.advance_persisting(context)
             case _ if stage in TRAINING:
+                last_save.fail_if_lost(context)
                 running.finish_if_done(context)
                 # Restart without an unhealthy or slow node, if another can take its place.
                 drain.drain_nodes(context)

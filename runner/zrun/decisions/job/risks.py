@@ -12,6 +12,8 @@ from zrun.core.diagnosis.risks import (
     DIFFERING_PART,
     EDITED_TRAINING,
     FILES_EDITED,
+    FINAL_WEIGHTS_SAVED,
+    LAST_SAVE_FAILED,
     LOOP_NOT_CAPTURED,
     NOT_RESUMED,
     ONLY_REPORTED,
@@ -27,6 +29,7 @@ from zrun.core.diagnosis.risks import (
 )
 from zrun.core.states import ReasonCode
 from zrun.decisions.events import ProtectionReported, RiskReported
+from zrun.decisions.job import last_save
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.running import AT_UNKNOWN_STEP
@@ -104,6 +107,10 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
         return
     if event.risk.code in (SAVE_KEPT, SAVE_NOT_KEPT):
         _record_replaced_save(job, event.risk)
+        return
+    if event.risk.code in (LAST_SAVE_FAILED, FINAL_WEIGHTS_SAVED):
+        if (reporting := job.find_attempt(event.attempt)) is not None:
+            last_save.record_report(reporting, event.risk)
         return
     is_of_resume = event.risk.code not in _OF_NO_RESUME and event.risk.code not in SPOILING_RESTART
     if is_of_resume and should_add(event.risk, job.resume_risks):

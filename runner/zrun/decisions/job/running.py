@@ -185,8 +185,12 @@ def finish_if_done(context: EventContext) -> None:
     current = job.latest_attempt
     if current is None or job.stage not in TRAINING:
         return  # no attempt is under way
-    if all_members_satisfy(job, "done", partial(_has_finished, job)):
+    if have_all_finished(job):
         succeed(context, current)
+
+
+def have_all_finished(job: Job) -> bool:
+    return all_members_satisfy(job, "done", partial(_has_finished, job))
 
 
 def succeed(context: EventContext, current: AttemptRecord) -> None:

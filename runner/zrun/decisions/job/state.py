@@ -299,6 +299,9 @@ class AttemptRecord(_AssignmentCache):
     # Observations that bear on whether and how the job restarts.
     fatal_risk: ResumeRisk | None = None
     """The first resume risk that ends the job."""
+    failed_last_save: ResumeRisk | None = None
+    has_final_weights: bool = False
+    """Although a Session's last save has failed, the weights were saved after its last step."""
     slow: dict[str, str] = field(default_factory=dict)
     """Descriptions of its persistent stragglers, by node."""
     appended: dict[str, tuple[str, ...]] = field(default_factory=dict)
@@ -333,6 +336,11 @@ class AttemptRecord(_AssignmentCache):
 
     stored_view: dict[str, Any] = field(default_factory=dict)
     """Its entry in a stored verdict, which is shown instead of what the fields imply; see stored_facts.py."""
+
+    @property
+    def has_lost_result(self) -> bool:
+        """Whether the weights after its last step are stored nowhere, so that the job cannot succeed."""
+        return self.failed_last_save is not None and not self.has_final_weights
 
     @property
     def blocks(self) -> BlockStatus:

@@ -22,6 +22,8 @@ _NAME: Final = "saved-work.jsonl"
 _EVENTS_WITH_PROGRESS: Final = frozenset({"written", "made", "made-early", "moved", "removed", "continued"})
 """Their `step` or `passes` says how far the rank was. Another event's may be that of a state that it has only tried."""
 _LINES_PER_PARSE: Final = 1000
+FINAL_WEIGHTS: Final = "final-weights"
+"""The event for a `file` or folder in which a Session's script has saved weights after its last step, `after_step`."""
 
 Entry = dict[str, Any]
 """Has `event`, `attempt` and `rank`. The other keys depend on the event, and readers ignore unknown events."""
