@@ -37,7 +37,8 @@ from zrun.state.newest_state import NewestState
 from zrun.state.node import this_node
 from zrun.state.tensors import allowance, save_reserve
 from zrun.state.tensors.divergence import Divergence
-from zrun.state.tensors.planner import Comparison
+from zrun.state.tensors.families import ShardMetadata
+from zrun.state.tensors.planner import Comparison, Ranks
 from zrun.state.tensors.staging import cores_per_rank, staging_limit
 from zrun.watch.rank.consensus import Consensus
 
@@ -117,6 +118,7 @@ class Checkpointer:
         """Set by `track_frozen`, on all ranks or on none."""
         self._measured_comparison: Comparison | None = None
         """Which ranks held equal shards when `capture` last measured the state's size."""
+        self._captured_step = 0
         self._on_misfit = on_misfit
         self._aborted = aborted
         self._finite_loss = finite_loss
@@ -284,6 +286,7 @@ class Checkpointer:
         """
         state = capture(train_state, progress, self._replicas, self._aborted)
         state.values.update(self._mark)
+        self._captured_step = progress.step
         # The comparison stays the same object until the ranks' shards change in layout or in which of them are equal.
         if state.replica_comparison is not self._measured_comparison:
             self._measured_comparison = state.replica_comparison
@@ -294,6 +297,10 @@ class Checkpointer:
             if misfits := train_state.unrestorable_changes():
                 self._on_misfit(misfits)
         return state
+
+    def last_comparison(self) -> tuple[int, list[tuple[ShardMetadata, Ranks]]]:
+        """Return the step of the last `capture`, and the ranks on which each shard was equal then. Not collective."""
+        return self._captured_step, self._replicas.list_equal_ranks()
 
     def request(
         self,

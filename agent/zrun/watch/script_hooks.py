@@ -38,6 +38,8 @@ class ScriptHooks:
         """Gets the error that has ended the script, if any. Returns the error to report in its place, if any."""
         self.error_callbacks: list[Callable[[BaseException], object]] = []
         """Called with the script's error, before that is reported."""
+        self.success_callbacks: list[Callable[[BaseException | None], object]] = []
+        """Called once the script's exit with 0 has been reported, with its SystemExit if any. They may take long."""
 
     def find_replacement(self, error: BaseException | None) -> BaseException | None:
         """Call `replace_error`. If that fails, the script's own outcome stands."""
@@ -47,6 +49,11 @@ class ScriptHooks:
         """Call the `error_callbacks`. None of them can keep the error from being reported."""
         for callback in self.error_callbacks:
             Guard("a reaction to the script's error", self._rank.warn).call(callback, error)
+
+    def report_success(self, error: BaseException | None) -> None:
+        """Call each of the `success_callbacks` once."""
+        while self.success_callbacks:
+            Guard("a reaction to the script's end", self._rank.warn).call(self.success_callbacks.pop(), error)
 
     def fail_at_start(self, error: Exception) -> None:
         """Raise `error` just before the script starts. During its own start, a rank cannot report an error yet."""

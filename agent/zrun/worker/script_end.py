@@ -57,10 +57,14 @@ class ExitFlags:
             self._rank.raise_flag(Flag.EXIT_HANDLERS_DONE)
 
 
-def report_finished(rank: RankContext, status: int = 0) -> None:
+def report_finished(rank: RankContext, error: BaseException | None = None) -> None:
+    """`error` is the exception of `sys.exit`, if the script has ended that way."""
+    status = 0 if error is None else errors_report.exit_code_of(error)
     rank.has_script_ended = True  # later exceptions, as in exit handlers, are not reported
     script_kinds_of(rank).warn()  # of job fields that have no effect on this kind of script
     errors_report.send_finished(rank, status)
+    if not status:
+        script_hooks_of(rank).report_success(error)
 
 
 def handle_uncaught(rank: RankContext, host: Host, error: BaseException) -> BaseException | None:
@@ -117,7 +121,7 @@ def _report_exit(rank: RankContext, error: BaseException) -> None:
         hook_frames.remove_from(chained_error)
     if _has_finished(error):
         errors_report.send_evidence(rank, error)
-        report_finished(rank, errors_report.exit_code_of(error))
+        report_finished(rank, error)
     elif errors_report.is_failure(error) and not rank.is_forked_child:  # a fork's failure is not the rank's
         script_hooks_of(rank).report_error(error)
         errors_report.send_final(rank, error, partial(_flush_files, rank, error))

@@ -68,6 +68,11 @@ def _find_checkpoint(target: Target, step: int) -> Manifest:
         for checkpoint in own_checkpoints
         if checkpoint.state == "complete" and checkpoint.manifest is not None
     }
+    if step in complete and complete[step].left_early:
+        raise UsageError(
+            f"the checkpoint of step {step} has the state in which the script left its loop, perhaps in mid-step",
+            "choose an earlier step, or start a new run from it with checkpoint.resume: PATH",
+        )
     if step in complete:
         return complete[step]
 

@@ -116,7 +116,8 @@ class _EnclosingDdp:
         self._prefix = f"{name}."
         # A DDP over only some ranks, as in a pipeline stage, says nothing of the others' tensors of the same name.
         # And a communication hook that does not average the gradients may let the parameters diverge.
-        has_all_ranks = dist.get_world_size(ddp.process_group) == dist.get_world_size()
+        # A script that exits inside its loop may have destroyed its groups before its last state is copied.
+        has_all_ranks = not dist.is_initialized() or dist.get_world_size(ddp.process_group) == dist.get_world_size()
         self._is_synchronizing = has_all_ranks and averages_gradients(ddp)
 
     def keeps_equal(self, name: str) -> bool:

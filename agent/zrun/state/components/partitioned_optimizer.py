@@ -23,6 +23,7 @@ from zrun.state.tensors.values import decode, encode
 from zrun.watch.objects.engines.adapter import Partition, Segment
 from zrun.watch.objects.engines.segments import shards_of
 from zrun.watch.objects.shards import Replication, Shard
+from zrun.watch.rank.context import current_rank
 
 _SCALAR_STATE_SUFFIXES: Final = ("/step", "/mu_product", "/eta", "/mu")
 """The scalar state of torch's optimizers, which its shape does not identify if the parameter is a scalar too."""
@@ -239,7 +240,8 @@ class PartitionedOptimizerState(OptimizerState):
 
     def _unsplit_state_key(self, partition: Partition) -> str:
         """Return the key for state that cannot be split by parameter, and so is bound to this rank's partition."""
-        return f"partition/{dist.get_rank() if dist.is_initialized() else 0}/{self._key(partition.segments[0])}"
+        rank = dist.get_rank() if dist.is_initialized() else current_rank().rank
+        return f"partition/{rank}/{self._key(partition.segments[0])}"
 
     def _layout(self, partition: Partition) -> list[Any]:
         """Describe what lies where in the partition, so that a load can tell whether it has the same one."""

@@ -19,7 +19,7 @@ from zrun.state.components.comparison import compare_parts
 from zrun.state.components.merged_values import sha
 from zrun.state.parts import Parts
 from zrun.state.tensors.divergence import Divergence, WeightWatch
-from zrun.state.tensors.families import describe_shard
+from zrun.state.tensors.families import ShardMetadata, describe_shard
 from zrun.state.tensors.planner import Comparison, Ranks
 from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.consensus import Consensus
@@ -58,6 +58,7 @@ class Replicas:
         """
         self._own_groups: dict[str, _ReplicaGroup] = {}
         """The replica groups that this rank is in. Each key is a text that lists the group's ranks."""
+        self._described: list[ShardMetadata] = []
         self._compare_calls = 0
 
     def compare(self, shards: Sequence[Shard], weights: Collection[str], problem: str | None = None) -> Comparison:
@@ -88,6 +89,10 @@ class Replicas:
 
         self._weight_watch.check(shards, weights, shard_checksums, self._comparison)
         return self._comparison
+
+    def list_equal_ranks(self) -> list[tuple[ShardMetadata, Ranks]]:
+        """Return each shard of the last comparison, with the ranks on which it was equal. Not collective."""
+        return list(zip(self._described, self._comparison.equal_ranks, strict=True))
 
     def _group_digests(
         self,
@@ -137,6 +142,7 @@ class Replicas:
             return [shard_checksums]
 
         (self._comparison,) = compare_parts(Parts(self.consensus), [described], checksums_of, preferred=self._writers)
+        self._described = described
         self._own_groups = _replica_groups(shards, self._comparison.equal_ranks)
 
     def _raise_everywhere(self, problem: str | None) -> None:

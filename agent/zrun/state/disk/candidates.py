@@ -41,7 +41,7 @@ def find_candidates(
     """List the candidates in both locations. `ignore_other_jobs` applies only to `directory`. Raises OSError."""
 
     def look() -> list[CheckpointFolder]:
-        candidates = _scan_candidates(directory, only_job=job if ignore_other_jobs else None)
+        candidates = _scan_candidates(directory, only_job=job if ignore_other_jobs else None, own_job=job)
         if start_from is not None:
             for place in _resolve_locations(start_from, directory, job):
                 candidates += _scan_candidates(place)
@@ -75,8 +75,11 @@ def _same(first: StoragePath, second: StoragePath) -> bool:
     return first == second
 
 
-def _scan_candidates(folder: StoragePath, only_job: str | None = None) -> list[CheckpointFolder]:
-    """The checkpoints in a folder, or the folder itself if it is one; with `only_job`, that job's only."""
+def _scan_candidates(folder: StoragePath, only_job: str | None = None, own_job: str = "") -> list[CheckpointFolder]:
+    """The checkpoints in a folder, or the folder itself if it is one; with `only_job`, that job's only.
+
+    A state in which `own_job` has left its loop early is no candidate. From there, it would train on past its `break`.
+    """
     if get_storage(folder).exists(folder / MANIFEST):
         # The folder is itself a checkpoint. `scan` judges the checkpoints inside a directory, so scan its parent.
         checkpoints = [
@@ -92,6 +95,8 @@ def _scan_candidates(folder: StoragePath, only_job: str | None = None) -> list[C
     for checkpoint in checkpoints:
         job = checkpoint.manifest.job if checkpoint.manifest else None
         if only_job is not None and job != only_job:
+            continue
+        if checkpoint.is_left_early and job == own_job:
             continue
 
         transient_errno = 0

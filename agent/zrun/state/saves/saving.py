@@ -117,12 +117,12 @@ class CheckpointManager:
         self._requested_at = time.monotonic()
 
         self._job = env.get(env.JOB) or "local"
-        self._directory = parse_location(directory)
-        self._reports = SaveReports(context, self._directory, rank)
+        self.directory = parse_location(directory)
+        self._reports = SaveReports(context, self.directory, rank)
         self._clock = SaveClock(None if settings.save_every_auto else settings.save_every_s)
 
         self._checkpointer = Checkpointer(
-            self._directory,
+            self.directory,
             job=self._job,
             name=env.get(env.NAME) or "local",
             attempt=context.attempt,
@@ -168,6 +168,11 @@ class CheckpointManager:
         )
         self.due = self._schedule.due
         """Returns whether a periodic save is due. It runs in every step, so no method wraps it."""
+
+        # For a save without collectives, which goes past the Checkpointer; see zrun.state.session.early_exit.
+        self.last_comparison = self._checkpointer.last_comparison
+        self.release_buffers = self._checkpointer.release_buffers
+        self.report_failure = self._reports.report_failure
 
     def _release_milestones(self, world_size: int) -> DefaultMilestones | None:
         """Let the milestones make room for zrun's saves, and for the script's."""
@@ -275,7 +280,7 @@ class CheckpointManager:
         keep = Retention(
             self._settings.keep_last, self._settings.keep_every_steps, total_steps, self.default_milestones
         )
-        fits = space.check(self._train_state, self._directory, keep, resumed=resumed, warn=self._context.warn)
+        fits = space.check(self._train_state, self.directory, keep, resumed=resumed, warn=self._context.warn)
         # If the checkpoints seem to fit, a Session checks that again with the real size of each save.
         self._reports.retention_to_check = keep if fits and self._training.uses_session else None
 
@@ -317,10 +322,11 @@ class CheckpointManager:
         tier = build_on_all_ranks(self._consensus, guard, partial(self._open_memory_tier, resumed), MemoryTier.leave)
         return tier or NoMemoryTier()
 
-    def _open_memory_tier(self, resumed: int) -> MemoryTier | None:
+    def describe_origin(self) -> CopyOrigin:
+        """Return what a copy of the state needs to become a checkpoint later."""
         context = self._context
         fingerprint = self._fingerprint | {"seed": context.settings.seed}
-        origin = CopyOrigin(
+        return CopyOrigin(
             self._job,
             context.attempt,
             self._rank,
@@ -331,12 +337,13 @@ class CheckpointManager:
             frozen=self.frozen_save_policy.note,
         )
 
+    def _open_memory_tier(self, resumed: int) -> MemoryTier | None:
         frozen = self.frozen_save_policy.for_snapshots
         return open_memory_tier(
-            context,
+            self._context,
             self._train_state,
             self._checkpointer,
-            origin,
+            self.describe_origin(),
             resumed,
             in_memory=self._from_local_snapshot,
             frozen=frozen,
@@ -418,6 +425,11 @@ class CheckpointManager:
         self.finish()
         self._saved_step = None
         return self.save_now(progress)
+
+    @property
+    def saved_step(self) -> int | None:
+        """The step that is known to be on disk."""
+        return self._saved_step
 
     @property
     def last_error(self) -> CheckpointError | None:

@@ -166,7 +166,7 @@ class StateSaver(Saver):
         """Start the schedule of checkpoints, and write the first one if the job has none."""
         self._every_epochs = EveryEpochs(self._context.settings.save_every_epochs, self._position.completed_epochs)
         self.checkpoints.save_initial_state(
-            self._progress() if restored is None else replace(restored, strategy=self._strategy)
+            self.read_progress() if restored is None else replace(restored, strategy=self._strategy)
         )
 
     def start_snapshots(self, restored: Progress | None) -> None:
@@ -222,7 +222,7 @@ class StateSaver(Saver):
             return SaveStatus.POSTPONED
 
         self.save_due = False
-        progress = self._progress()
+        progress = self.read_progress()
         # With this function, the save gets the copy that this step's snapshot has made, and needs none of its own.
         reuse_snapshot = partial(self._memory.before_checkpoint, progress, accumulating=self.accumulating)
         if not stopping:
@@ -275,7 +275,8 @@ class StateSaver(Saver):
         """Whether the last step only accumulated gradients."""
         return self._accumulated_steps > 0
 
-    def _progress(self) -> Progress:
+    def read_progress(self) -> Progress:
+        """Return all that a save stores of the loop's position."""
         progress = self._position.progress()
         build_cursor = self._position.cursor_later()
         return replace(progress, cursor=build_cursor(), strategy=self._strategy)
@@ -295,7 +296,7 @@ class StateSaver(Saver):
 
     def snapshot_now(self, *, last: bool) -> None:
         """Take a snapshot even if none was due, unless its memory is not ready yet."""
-        self._memory.snapshot_now(self._progress(), accumulating=self.accumulating, last=last)
+        self._memory.snapshot_now(self.read_progress(), accumulating=self.accumulating, last=last)
 
     def save_for_retry(self) -> None:
         """Save and wait, if an earlier attempt raised an exception after this step. Collective.
@@ -313,7 +314,7 @@ class StateSaver(Saver):
         # With `last`, the budget for snapshots does not apply.
         self.snapshot_now(last=True)
         if self.policy.has_room():  # on a full disk, the snapshot must do
-            progress = self._progress()
+            progress = self.read_progress()
             self.checkpoints.save_now(progress, partial(self._memory.before_checkpoint, progress, accumulating=False))
 
     # After the last step
@@ -322,13 +323,13 @@ class StateSaver(Saver):
         """Save the last step and wait. It gets no snapshot: a job that resumed from one would end without saving."""
         self.save_due = False
         if not script_owns_exit(self._context):
-            self._report_last_save(is_saved=self.checkpoints.save_now(self._progress()))
+            self._report_last_save(is_saved=self.checkpoints.save_now(self.read_progress()))
 
     def save_again(self) -> None:
         """Save after the loop and wait. The state may have changed since the last step, so older copies are dropped."""
         if not script_owns_exit(self._context):
             self._memory.supersede(self._position.step)
-            self._report_last_save(is_saved=self.checkpoints.save_again(self._progress()))
+            self._report_last_save(is_saved=self.checkpoints.save_again(self.read_progress()))
 
     def _report_last_save(self, *, is_saved: bool) -> None:
         if self.after_last_save is not None:

@@ -156,7 +156,7 @@ class EpochLoop:
 
     def _leave(self, error: BaseException | None) -> None:
         """End the iteration, and also do what the end of a `with` block would, if the script has none."""
-        self._loop.leave()
+        self._loop.leave(is_abandoned=isinstance(error, GeneratorExit))
         must_exit = self._must_exit_loop
         self._must_exit_loop = False
         # GeneratorExit may mean a `break`, or an exception on this rank alone. In that case a collective would hang.

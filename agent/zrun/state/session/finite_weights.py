@@ -31,9 +31,11 @@ def has_finite_weights(reference: weakref.ref[TrainState], placeholders: Abstrac
     This waits for the device. The `reference` is weak, because the recording of losses outlives the script's model.
     """
     train_state = reference()
-    if train_state is None:
-        return False
+    return train_state is not None and bool(judge_weights(train_state, placeholders))
 
+
+def judge_weights(train_state: TrainState, placeholders: AbstractSet[str]) -> bool | None:
+    """Like `has_finite_weights`, but None if the rank has no weight to read, as with an empty shard."""
     has_read_any = False
     for model in train_state.module_indexes().values():
         for weight in live_objects.weights_of(model, trained_only=True).values():
@@ -46,4 +48,6 @@ def has_finite_weights(reference: weakref.ref[TrainState], placeholders: Abstrac
             if not torch.stack(part.aminmax()).isfinite().all():
                 return False
             has_read_any = True
-    return has_read_any and find_nan_buffers(train_state) <= placeholders
+    if not find_nan_buffers(train_state) <= placeholders:
+        return False
+    return has_read_any or None

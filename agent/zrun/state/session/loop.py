@@ -41,9 +41,11 @@ from zrun.state.components.progress import Progress
 from zrun.state.components.train_state import SAMPLER
 from zrun.state.data.loader import Loader
 from zrun.state.data.shares import Share
+from zrun.state.saves.saving import CheckpointManager
 from zrun.state.saves.state_saver import StateSaver
 from zrun.state.session import optimizer_settings
 from zrun.state.session.components import Components
+from zrun.state.session.early_exit import EarlyExit
 from zrun.state.session.feeder import Feeder
 from zrun.state.session.finite_weights import find_nan_buffers, has_finite_weights
 from zrun.state.session.run_seed import RunSeed
@@ -96,6 +98,7 @@ class Loop:
         self.updates = Updates(context)
         self.saver = StateSaver(context, self)
         self._final_weights = context.part(FinalWeights)
+        self._early_exit = EarlyExit(context)
         self._seed = context.part(RunSeed)
         self._rng = components.feeder.generators
         self._previewed: Progress | None = None
@@ -192,6 +195,8 @@ class Loop:
             optimizers = [*self.train_state.optimizers.values()]
             self._final_weights.loop_began(optimizers, [*self.train_state.parameters().values()], self._locate)
             self.saver.after_last_save = self._final_weights.last_save_ended
+        if self.training.has_restored and isinstance(checkpoints := self.saver.checkpoints, CheckpointManager):
+            self._early_exit.loop_began(checkpoints, self.train_state, self.saver.read_progress, self._nan_placeholders)
 
     def _locate(self) -> tuple[int, int]:
         return self.step, self.updates.count
@@ -343,6 +348,7 @@ class Loop:
         if total is not None:
             total += feeder.added_steps
 
+        is_abandoned = False
         try:
             while total is None or self.step < total:
                 feeder.before_step()
@@ -357,8 +363,11 @@ class Loop:
                 else:  # the previous step has turned out to be the last
                     self.saver.save_last()
                     return
+        except GeneratorExit:
+            is_abandoned = True
+            raise
         finally:
-            self.leave()
+            self.leave(is_abandoned=is_abandoned)
 
     def begin_step(self) -> Any:
         """Publish the next step and its batch id, read the batch, and seed a derived step. Return the batch."""
@@ -481,6 +490,7 @@ class Loop:
         if self.stage in {Stage.CREATED, Stage.LOOPING}:
             self.saver.save_due = True
         else:
+            self._early_exit.cancel()
             self.saver.save_again()
 
     def report(self, metrics: dict[str, Any]) -> None:
@@ -511,8 +521,8 @@ class Loop:
 
     # After the last step
 
-    def leave(self) -> None:
-        """Stop reading and saving steps, because the script has left the loop for any reason."""
+    def leave(self, *, is_abandoned: bool = False) -> None:
+        """Stop reading and saving steps, because the loop is over. It `is_abandoned` if the script has left it."""
         self.stage = Stage.LEFT
         self._loss_guard.call(stop_recording_for_session)
         self.run_state.end_checks()
@@ -521,6 +531,10 @@ class Loop:
         self.feeder.close()
         self._final_weights.loop_ended()
         self._seed.loop_ended()
+        if is_abandoned:
+            self._early_exit.iterator_closed()
+        else:
+            self._early_exit.cancel()
 
     def exit(self, error: BaseException | None) -> None:
         """End the `with` block: report the script's `error`, or else finish the saves and reports."""
@@ -534,6 +548,7 @@ class Loop:
         if error is not None and report.is_failure(error):
             # Report now, because the script's cleanup may be slow. The report is final once the script has ended.
             report.send(context, error, final=False)
+            self._early_exit.cancel()
             self._flush_computed_reports()
             saver.leave()
         elif self.stage is not Stage.CREATED:
@@ -541,7 +556,10 @@ class Loop:
             if error is None and saver.save_due and self.stage >= Stage.LOOPING:
                 self.stage = Stage.LEFT
                 saver.save_due = False
+                self._early_exit.cancel()
                 saver.save_again()
+            elif error is None or not report.exit_code_of(error):
+                self._early_exit.copy()
             saver.finish()
             self._reports.flush(wait=True)
             self._trace_final_state()

@@ -25,6 +25,7 @@ Stages
               If that save proves unreadable, the restore replaces the values with those of an older one.
     LOOPING   The first `next()` of the loop has restored the state. `save()` now waits for the next safe point.
     LEFT      The loop is over. `save()` writes at once, and leaving the block waits for the save in progress.
+              After a `break`, the state is copied, and stored at the script's end; see session/early_exit.py.
 
 A step
     1. Begin: publish the step and its batch id in the heartbeat, and read the batch. With `rng: derived`, seed the

@@ -367,6 +367,8 @@ def _find_newest(directory: StoragePath, job: str) -> CheckpointInfo | None:
         checkpoints = scan(directory, tensors=False)
 
     for checkpoint in checkpoints:
+        if checkpoint.is_left_early:
+            continue
         if checkpoint.state == "complete" and checkpoint.manifest is not None and checkpoint.manifest.job == job:
             return checkpoint
     return None

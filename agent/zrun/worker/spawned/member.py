@@ -34,6 +34,7 @@ from zrun.watch.process.outside_ranks import OutsideRanks
 from zrun.watch.rank.context import RankContext, armed_rank
 from zrun.watch.rank.marked_stream import MarkedStream
 from zrun.watch.rank.metrics import recorder_of
+from zrun.watch.script_hooks import script_hooks_of
 from zrun.worker.spawned import admission, child
 from zrun.worker.spawned.child import WorkerContext, WorkerStart
 from zrun.worker.spawned.overlap import SaverLock, follow_saves
@@ -177,7 +178,10 @@ class Membership:
         if isinstance(error, SystemExit) and error.code and error.__context__ is not None:
             error = error.__context__  # mp.spawn exits from its except clause
         if error is None or isinstance(error, SystemExit):
-            report.send_finished(rank, 0 if error is None else report.exit_code_of(error))
+            status = 0 if error is None else report.exit_code_of(error)
+            report.send_finished(rank, status)
+            if not status:
+                script_hooks_of(rank).report_success(error)
         else:
             for chained_error in report.exception_chain(error):
                 hook_frames.remove_from(chained_error)

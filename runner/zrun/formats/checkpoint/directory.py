@@ -158,6 +158,10 @@ class CheckpointInfo:
     has_missing_file: bool = False
     """A file was not found, which may be a stale answer of a network file system."""
 
+    @property
+    def is_left_early(self) -> bool:
+        return self.manifest is not None and self.manifest.left_early
+
 
 def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:
     """List all checkpoints, newest first, checking manifests and file sizes only. Raises OSError.
@@ -251,11 +255,12 @@ def _order_of(checkpoint: CheckpointInfo) -> tuple[int, int, str]:
 def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
     """Return the step of the newest complete checkpoint in or at `place`, or None. Raises OSError.
 
-    `job` restricts the search to that job. A checkpoint with a transient read error counts as complete.
+    `job` restricts the search to that job. A checkpoint with a transient read error counts as complete. Of
+    those in `place`, one that is `left_early` does not count, because its job does not resume from it.
     """
     step_in_name = parse_step(place.name)
     if step_in_name is None:
-        checkpoints = scan(place, tensors=False)
+        checkpoints = [checkpoint for checkpoint in scan(place, tensors=False) if not checkpoint.is_left_early]
     else:
         # `place` is itself a checkpoint. No claims are passed, so it counts even if it was overtaken.
         checkpoints = [_inspect(place, step_in_name, {}, _damage_markers(place.parent), tensors=False)]

@@ -95,6 +95,11 @@ class Draft:
         with suppress(FileExistsError):
             self._write_record(name, {"ranks": layout.ranks, "manifest": layout.manifest.to_json()})
 
+    def create_folder(self) -> None:
+        """For a writer that has no layout yet. An object store has no folders."""
+        if isinstance(self.folder, Path):
+            self.folder.mkdir(exist_ok=True)
+
     def path_for(self, rank: int, token: str) -> StoragePath:
         return self.folder / f"rank-{rank}.{token}.safetensors"
 

@@ -122,6 +122,8 @@ class Manifest:
     """Whether the newest loss was finite on all ranks. None if the attempt had reported none."""
     catalog: Catalog | None = None
     omitted: Omitted | None = None
+    left_early: bool = False
+    """It has the state in which the script left its loop, perhaps in mid-step. Its job never resumes from it."""
 
     @property
     def bytes(self) -> int:
@@ -133,6 +135,8 @@ class Manifest:
         del members["catalog"]
         if self.omitted is None:
             del members["omitted"]
+        if not self.left_early:
+            del members["left_early"]
         # Without a catalog, this is LISTING_FORMAT. With one, the tensors follow from it, and are not stored.
         if self.catalog is None:
             members["files"] = [_without_index(file) for file in self.files]

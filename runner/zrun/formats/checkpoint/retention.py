@@ -71,7 +71,9 @@ def apply_policy(
     Only complete checkpoints count towards the policy. Partial and corrupt ones are kept for inspection unless
     `damaged_too` is set. `changes_of` describes the files that someone has added to a checkpoint.
     """
-    complete = [checkpoint for checkpoint in checkpoints if checkpoint.state == "complete"]
+    # One that is `left_early` cannot take the place of those from which the job resumes.
+    resumable = [checkpoint for checkpoint in checkpoints if not checkpoint.is_left_early]
+    complete = [checkpoint for checkpoint in resumable if checkpoint.state == "complete"]
     # Checkpoints are keyed by `id`, because two may have the same step.
     newer_counts = {id(checkpoint): newer_count for newer_count, checkpoint in enumerate(complete)}
     before_bad_loss = {id(checkpoint) for checkpoint in _before_bad_loss(complete)}
@@ -80,9 +82,11 @@ def apply_policy(
     for checkpoint in checkpoints:
         # The `ground` is what would justify a deletion: a Successor, which is the newest complete checkpoint, or the
         # user's command. With None, nothing may be deleted.
-        ground: Successor | Occasion | None = find_successor(checkpoints)
+        ground: Successor | Occasion | None = find_successor(resumable)
         policy_reason = ""
-        if checkpoint.state == "complete":
+        if checkpoint.state == "complete" and checkpoint.is_left_early:
+            policy_reason = "the state in which the loop was left"
+        elif checkpoint.state == "complete":
             policy_reason = _retention_reason(checkpoint.step, newer_counts[id(checkpoint)], keep)
             if checkpoint.step in needed.resumed_from:
                 policy_reason = "the newest attempt resumed from it"

@@ -103,9 +103,10 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
         pool = stack.enter_context(ThreadPoolExecutor(threads or cores(), "zrun-verify"))
         advance = serialize_callback(on_bytes)
         index_problems: dict[str, str] = {}
+        read_index = partial(_read_index, open_folder, index_problems)
         try:
             # This calls `_read_index` for each file, which fills `index_problems`.
-            manifest = manifest.with_chunks(partial(_read_index, open_folder, index_problems))
+            manifest = manifest.with_chunks(read_index)
         except StoreError:
             raise
         except CheckpointError as error:
@@ -114,6 +115,9 @@ def verify(folder: StoragePath, on_bytes: Advance | None = None, threads: int | 
         problems = list(index_problems.values()) or check_coverage(manifest)
 
         chunks_by_file = _chunks_of(manifest)
+        if manifest.left_early:
+            for shard in manifest.files:
+                _add_unlisted(chunks_by_file[shard.path], shard, read_index(shard) or {})
         files = [shard for shard in manifest.files if shard.path not in index_problems]
         # A checkpoint may have more files than a process can keep open, so they are verified in groups.
         for start in range(0, len(files), MAX_OPEN_FILES):
@@ -192,6 +196,18 @@ def _chunks_of(manifest: Manifest) -> dict[str, list[_NamedChunk]]:
     for file_chunks in chunks.values():
         file_chunks.sort(key=lambda named_chunk: (named_chunk.chunk.start, named_chunk.chunk.end))
     return chunks
+
+
+def _add_unlisted(chunks: list[_NamedChunk], shard: ShardFile, index: FileIndex) -> None:
+    """Add the shards that only the file's index lists. Ranks that write without a word to each other repeat some."""
+    spans = {(chunk.start, chunk.end) for _, chunk in chunks}
+    for name, entries in index.items():
+        for entry in entries:
+            chunk = Chunk(shard.path, *entry)
+            if (chunk.start, chunk.end) not in spans:
+                spans.add((chunk.start, chunk.end))
+                chunks.append(_NamedChunk(name, chunk))
+    chunks.sort(key=lambda named_chunk: (named_chunk.chunk.start, named_chunk.chunk.end))
 
 
 def _open_file(open_folder: OpenFolder, shard: ShardFile) -> tuple[OpenFile | None, str]:
