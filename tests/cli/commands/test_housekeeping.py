@@ -7,12 +7,15 @@ import subprocess
 import sys
 import tarfile
 import time
+from dataclasses import replace
 
 import pytest
 from tests.core import written
 
 from zrun.cli.main import main
 from zrun.cli.output import console
+from zrun.core.release import stamp
+from zrun.formats.checkpoint import manifest
 
 
 def write(path, text="x"):
@@ -102,9 +105,57 @@ def test_json_lists_the_newest_checkpoint_of_a_job_that_has_not_succeeded(make_r
     assert only_copies(capsys) == [expected]
 
 
-def test_of_a_job_that_has_succeeded_only_preserved_files_are_named(make_run, capsys):
+def with_export(run, file, step=20):
+    """Record it as release 0.11.0 does."""
+    fields = {"after_step": step, "file": str(write(file)), "modified_ns": file.stat().st_mtime_ns}
+    entry = {"event": "final-weights", "attempt": 1, "rank": 0, **fields}
+    write(run.node("a") / "saved-work.jsonl", json.dumps(stamp(entry)))
+    return file
+
+
+def test_clean_skips_the_only_copy_of_a_finished_training_and_rm_names_it(make_run, capsys):
+    checkpoint = with_training(age(make_run("a-0000aa", state="SUCCEEDED"), 40))
+    assert main(["clean", "--older-than", "30d", "--yes"]) == 0
+    assert f"keeping a-0000aa: {checkpoint} may be the only copy" in capsys.readouterr().err
+    assert [copy["path"] for copy in only_copies(capsys)] == [str(checkpoint)]
+    assert (main(["rm", "a", "--yes"]), checkpoint.exists()) == (0, False)
+
+
+@pytest.mark.parametrize("export", ["intact", "deleted", "overwritten", "older", "in the run"])
+def test_clean_takes_a_finished_run_only_if_its_export_stays(make_run, tmp_path, export):
+    run = age(make_run("a-0000aa", state="SUCCEEDED"), 40)
+    with_training(run)
+    folder = run.root if export == "in the run" else tmp_path
+    file = with_export(run, folder / "model.pt", step=10 if export == "older" else 20)
+    if export == "deleted":
+        file.unlink()
+    if export == "overwritten":
+        os.utime(file, (0, 0))
+    assert main(["clean", "--older-than", "30d", "--yes"]) == 0
+    assert run.root.exists() == (export != "intact")
+
+
+@pytest.mark.parametrize(
+    ("plan", "stays"),
+    [
+        ({"total_steps": 20}, True),
+        ({"total_steps": 21}, False),
+        ({"total_epochs": 1}, True),
+        ({"total_epochs": 2}, False),
+    ],
+)
+def test_clean_skips_a_job_that_has_failed_after_its_training(make_run, plan, stays):
+    run = age(make_run("a-0000aa", state="FAILED"), 40)
+    checkpoint = with_training(run)
+    (checkpoint / "manifest.json").write_text(replace(manifest.read(checkpoint), fingerprint=plan).to_json())
+    assert main(["clean", "--older-than", "30d", "--yes"]) == 0
+    assert run.root.exists() == stays
+
+
+def test_of_a_job_that_has_exported_its_weights_only_preserved_files_are_named(make_run, tmp_path, capsys):
     run = make_run("a-0000aa", state="SUCCEEDED")
     with_training(run)
+    with_export(run, tmp_path / "model.pt")
     (run.root / "preserved/attempt-1").mkdir(parents=True)
     assert only_copies(capsys) == []
     write(run.root / "preserved/attempt-1/last.pt")

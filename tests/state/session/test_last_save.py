@@ -74,5 +74,6 @@ def test_the_weights_are_saved_in_another_way(stage, lines):
 def test_a_healthy_job_reports_nothing_and_records_its_export(stage):
     assert run(stage, fails=False, after_loop=SAVE) == set()
     entries = [entry for entry in Ledger(stage.folder, 1, 0).read() if entry["event"] == "final-weights"]
-    export = str(stage.folder / "model.pt")
-    assert entries == [{"event": "final-weights", "attempt": 1, "rank": 0, "after_step": 3, "file": export}]
+    export = stage.folder / "model.pt"
+    fields = {"after_step": 3, "file": str(export), "modified_ns": export.stat().st_mtime_ns}
+    assert entries == [{"event": "final-weights", "attempt": 1, "rank": 0, **fields}]

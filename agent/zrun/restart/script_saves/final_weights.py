@@ -7,6 +7,7 @@ once all ranks have ended, because often only rank 0 saves. The script's files a
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -114,8 +115,11 @@ class FinalWeights:
         is_new = path not in self._recorded_paths and len(self._recorded_paths) < _MAX_RECORDED
         if tracker is not None and path is not None and is_new:
             self._recorded_paths.add(path)
-            with tracker.paused():
-                tracker.ledger.append(ledger.FINAL_WEIGHTS, after_step=self._last_step, file=str(path))
+            with tracker.paused(), suppress(OSError):  # the script may have renamed it
+                modified_ns = path.stat().st_mtime_ns
+                tracker.ledger.append(
+                    ledger.FINAL_WEIGHTS, after_step=self._last_step, file=str(path), modified_ns=modified_ns
+                )
 
     def _report_if_saved(self) -> None:
         if self._is_in_doubt and self._are_saved:

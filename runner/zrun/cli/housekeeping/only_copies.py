@@ -1,29 +1,35 @@
 """Finds what a run directory may hold the only copy of, so that it is named before it is deleted.
 
-`zrun rm` warns of two things. The first is the newest training state of a job that has not succeeded: a checkpoint, or
-a finished *draft*, which is a snapshot on disk that awaits its commit. The second is the folder `preserved`, with files
-of the script that zrun has kept from being lost.
+`zrun rm` warns of two things. The first is the job's newest training state: a checkpoint, or a finished *draft*, which
+is a snapshot on disk that awaits its commit. The second is the folder `preserved`, with files of the script that zrun
+has kept from being lost. `zrun clean` also spares a run if that state is the result of a finished training.
+
+A job that has succeeded has another copy if its script has saved the final weights, and that file stays as it was.
 """
 
+import math
 import stat
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
+from zrun.cli.housekeeping.removal import list_roots
 from zrun.client.stored import read_state
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.formats.checkpoint import drafts
-from zrun.formats.checkpoint.directory import CONTROL, newest_complete, scan
+from zrun.formats.checkpoint.directory import CONTROL, CheckpointInfo, scan
 from zrun.formats.checkpoint.manifest import MANIFEST
+from zrun.formats.script_saves.ledger import FINAL_WEIGHTS, Ledger
 
 _PRESERVED: Final = "preserved"
 
 
 @dataclass(frozen=True, slots=True)
 class OnlyCopy:
-    """zrun's newest checkpoint of a job that has not succeeded, or the script's own files that zrun has preserved."""
+    """zrun's newest checkpoint of a job, or the script's own files that zrun has preserved."""
 
     kind: Literal["checkpoint", "preserved"]
     path: Path
@@ -38,16 +44,57 @@ def find_only_copies(folder: RunFolder, deleted: Collection[Path]) -> list[OnlyC
     Pinned checkpoints and the targets of symbolic links are not among them, and so get no warning.
     """
     copies = []
-    if read_state(folder) != JobState.SUCCEEDED:
-        for directory in _checkpoint_directories(folder, deleted):
-            step = newest_complete(directory)
-            if step:  # step 0 holds no training
-                names = [saved.path.name for saved in scan(directory, tensors=False) if saved.step == step]
-                copies += [_measure("checkpoint", directory / name, step, deleted) for name in names]
-            for draft, layout in drafts.find_finished(directory):
-                copies.append(_measure("checkpoint", directory / draft.folder.name, layout.manifest.step, deleted))
+    has_succeeded = read_state(folder) == JobState.SUCCEEDED
+    for directory in _checkpoint_directories(folder, deleted):
+        for checkpoint in _find_newest(directory):
+            if has_succeeded and _has_export(folder, checkpoint.step):
+                continue
+            copies.append(_measure("checkpoint", directory / checkpoint.path.name, checkpoint.step, deleted))
+        for draft, layout in drafts.find_finished(directory):
+            copies.append(_measure("checkpoint", directory / draft.folder.name, layout.manifest.step, deleted))
     copies.append(_measure("preserved", folder.root / _PRESERVED, None, deleted))
     return [copy for copy in copies if copy.files]
+
+
+def find_final_weights(folder: RunFolder, deleted: Collection[Path]) -> OnlyCopy | None:
+    """Return the only copy of a finished training, if that is about to be `deleted`. Raises OSError.
+
+    A job may also have failed after its training, as in its evaluation.
+    """
+    has_succeeded = read_state(folder) == JobState.SUCCEEDED
+    for copy in find_only_copies(folder, deleted):
+        if copy.step is None or _has_export(folder, copy.step):
+            continue
+        if has_succeeded or any(map(_ends_training, _find_newest(copy.path.parent))):
+            return copy
+    return None
+
+
+def _find_newest(directory: Path) -> list[CheckpointInfo]:
+    """Return the checkpoints of the newest step that is complete, or only unreadable. Step 0 holds no training."""
+    checkpoints = scan(directory, tensors=False)
+    step = max((saved.step for saved in checkpoints if saved.state == "complete" or saved.read_error), default=0)
+    return [saved for saved in checkpoints if step and saved.step == step]
+
+
+def _ends_training(checkpoint: CheckpointInfo) -> bool:
+    if (manifest := checkpoint.manifest) is None:
+        return False
+    total_steps = manifest.fingerprint.get("total_steps") or math.inf
+    total_epochs = manifest.fingerprint.get("total_epochs") or math.inf
+    return manifest.left_early or manifest.step >= total_steps or manifest.cursor.get("epoch", 0) >= total_epochs
+
+
+def _has_export(folder: RunFolder, step: int) -> bool:
+    """Whether the script has saved weights after `step`, in a file that is unchanged and outside the run."""
+    roots = [root.resolve() for root in list_roots(folder)]
+    for entry in Ledger(folder.node(""), attempt=0, rank=0).read():  # any node's ledger reads those of all
+        if entry["event"] == FINAL_WEIGHTS and entry["after_step"] >= step:
+            file = Path(entry["file"])
+            with suppress(OSError):
+                if file.stat().st_mtime_ns == entry["modified_ns"] and not any(map(file.is_relative_to, roots)):
+                    return True
+    return False
 
 
 def _checkpoint_directories(folder: RunFolder, deleted: Collection[Path]) -> list[Path]:

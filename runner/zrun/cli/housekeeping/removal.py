@@ -93,10 +93,10 @@ def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
     """Whether `run` keeps its checkpoints inside `folder`, or starts from a checkpoint there."""
     settings = read_spec(run)["checkpoint"]
     places = (run.root / settings["dir"], run.root / settings["resume"])
-    return any(place.resolve().is_relative_to(root.resolve()) for place in places for root in _list_roots(folder))
+    return any(place.resolve().is_relative_to(root.resolve()) for place in places for root in list_roots(folder))
 
 
-def _list_roots(folder: RunFolder) -> list[Path]:
+def list_roots(folder: RunFolder) -> list[Path]:
     """Return the run directory, after a split run's folder in its project."""
     in_project = split_runs.find_project_folder(folder.root)
     if in_project is not None and in_project.is_dir() and not in_project.is_symlink():
@@ -107,7 +107,7 @@ def _list_roots(folder: RunFolder) -> list[Path]:
 def plan_removal(folder: RunFolder) -> Removal:
     """List what can be deleted. Raises OSError if part of the directory is unreadable, because it may hold a pin."""
     spared: dict[Path, str] = {}
-    paths = [path for root in _list_roots(folder) for path in (*_walk(root, spared), root)]  # also fills `spared`
+    paths = [path for root in list_roots(folder) for path in (*_walk(root, spared), root)]  # also fills `spared`
     # A spared path needs its parent folders, and the files by which commands find the run.
     needed_by_spared = {parent for path in spared for parent in path.parents}
     if spared:

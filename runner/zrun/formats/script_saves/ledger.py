@@ -23,7 +23,10 @@ _EVENTS_WITH_PROGRESS: Final = frozenset({"written", "made", "made-early", "move
 """Their `step` or `passes` says how far the rank was. Another event's may be that of a state that it has only tried."""
 _LINES_PER_PARSE: Final = 1000
 FINAL_WEIGHTS: Final = "final-weights"
-"""The event for a `file` or folder in which a Session's script has saved weights after its last step, `after_step`."""
+"""The event for a `file` or folder in which a Session's script has saved weights after its last step, `after_step`.
+
+Its `modified_ns` tells whether it has been overwritten since, as by the next run.
+"""
 
 Entry = dict[str, Any]
 """Has `event`, `attempt` and `rank`. The other keys depend on the event, and readers ignore unknown events."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from zrun.cli.housekeeping.only_copies import find_only_copies
+from zrun.cli.housekeeping.only_copies import find_final_weights, find_only_copies
 from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
 from zrun.cli.options import complete_job, json_option, parse_age
 from zrun.cli.output import console
@@ -64,13 +64,18 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
 def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: bool) -> int:
     """Delete old finished runs of all your projects, after showing them and asking.
 
-    Pinned checkpoints stay, as does everything outside the run directories.
+    Pinned checkpoints stay, as do runs with the only copy of a finished training, and everything outside the runs.
     """
     cutoff = time.time() - parse_age(older_than)
     states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
     registered = _known_runs()
     old = [run for run in registered if _ended_at(run) <= cutoff and _state(run) in states]
     known = [*registered, *_unlisted_runs()]
+
+    for run in [*old]:
+        if reason := _describe_final_weights(run):
+            console.say(f"zrun: keeping {run.job}: {reason}")
+            old.remove(run)
 
     # A run that is kept may use the checkpoints of another old one, so repeat until nothing changes.
     while obstacles := _find_obstacles(old, known):
@@ -80,6 +85,21 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
 
     kept_runs = [run for run in known if run not in old]
     return _remove(old, kept_runs, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
+
+
+def _describe_final_weights(run: RunFolder) -> str:
+    """Return why the run stays for the result of its training, or ""."""
+    try:
+        weights = find_final_weights(run, plan_removal(run).paths)
+    except OSError as error:
+        raise _unreadable(error) from error
+    if weights is None:
+        return ""
+    return f"{weights.path} may be the only copy of its finished training; `zrun rm {run.job}` deletes it"
+
+
+def _unreadable(error: OSError) -> UsageError:
+    return UsageError(f"{error.filename} cannot be read: {error.strerror}; nothing was deleted")
 
 
 def _find_obstacles(old: list[RunFolder], known: list[RunFolder]) -> dict[RunFolder, str]:
@@ -115,7 +135,7 @@ def _remove(
     try:
         rows = {folder: _describe(plan_removal(folder)) for folder in folders}
     except OSError as error:
-        raise UsageError(f"{error.filename} cannot be read: {error.strerror}; nothing was deleted") from error
+        raise _unreadable(error) from error
     _show([*rows.values()], as_json=as_json)
 
     errors: list[str] = []
@@ -176,8 +196,8 @@ def _warning(job: str, only_copy: dict[str, Any]) -> str:
         return f"this deletes {path} ({files}, {size}), which may hold the only copy of what the script saved"
     step = only_copy["step"]
     return (
-        f"this deletes the checkpoint of step {step} in {path} ({size}). {job} has not succeeded, so that may be the "
-        f"only copy of its training; `zrun ckpt pin {step} {job}` keeps it from being deleted"
+        f"this deletes the checkpoint of step {step} in {path} ({size}), which may be the only copy of the "
+        f"training of {job}; `zrun ckpt pin {step} {job}` keeps it from being deleted"
     )
 
 
