@@ -9,7 +9,7 @@ from zrun.core.errors import CheckpointError
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import drafts
-from zrun.formats.checkpoint.directory import CONTROL, folder_name, scan
+from zrun.formats.checkpoint.directory import CONTROL, SET_ASIDE, folder_name, scan
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.fencing import FencingToken
 from zrun.state.disk.write_errors import is_full
@@ -79,7 +79,7 @@ def move_later_aside(directory: StoragePath, job: str, step: int) -> StoragePath
 
     later = [checkpoint.path for checkpoint in job_checkpoints if checkpoint.step > step]
     later += {draft.folder for draft, _ in drafts.find_finished(directory, job)} - {*later}  # left by a full disk
-    target = directory / CONTROL / f"after-{folder_name(step)}.{secrets.token_hex(3)}"
+    target = directory / CONTROL / f"{SET_ASIDE}{folder_name(step)}.{secrets.token_hex(3)}"
     for path in later:
         get_storage(directory).move(path, target / path.name)
     return target if later else None

@@ -10,12 +10,12 @@ spared if `zrun ckpt pin` has *pinned* it, or if it has *added files*, which zru
 
 import errno
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from zrun.client import slurm_queue
+from zrun.client import registry, slurm_queue, unlisted_runs
 from zrun.client.lookup import coordinator_responds
 from zrun.client.stored import read_spec, read_state
 from zrun.core import split_runs
@@ -23,6 +23,7 @@ from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_step
@@ -83,17 +84,39 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
         return f"it is live ({standing.describe()})"
     if slurm_queue.state_of(folder) not in FINAL and not unfinished:
         return "it has not finished"
-    for other in others:
-        if other != folder and _reads_from(other, folder) and read_state(other) != "SUCCEEDED":
-            return f"{other.job} uses its checkpoints"
-    return ""
+    return find_dependent(list_roots(folder), list_needed_places([other for other in others if other != folder]))
 
 
-def _reads_from(run: RunFolder, folder: RunFolder) -> bool:
-    """Whether `run` keeps its checkpoints inside `folder`, or starts from a checkpoint there."""
-    settings = read_spec(run)["checkpoint"]
-    places = (run.root / settings["dir"], run.root / settings["resume"])
-    return any(place.resolve().is_relative_to(root.resolve()) for place in places for root in list_roots(folder))
+def list_needed_places(runs: Sequence[RunFolder]) -> dict[StoragePath, str]:
+    """Map the places in which unfinished runs keep their checkpoints, or from which they start, to such a run's id."""
+    places: dict[StoragePath, str] = {}
+    for run in runs:
+        if read_state(run) != "SUCCEEDED":
+            settings = read_spec(run)["checkpoint"]
+            for place in (settings["dir"], settings["resume"]):
+                places.setdefault(_resolve(parse_location(place, run.root)), run.job)
+    return places
+
+
+def find_dependent(deleted: Sequence[StoragePath], needed_places: Mapping[StoragePath, str]) -> str:
+    """Return why the `deleted` folders must stay for another run, or ""."""
+    prefixes = tuple(f"{_resolve(folder)}/" for folder in deleted)
+    jobs = (job for place, job in needed_places.items() if f"{place}/".startswith(prefixes))
+    return next((f"{job} uses its checkpoints" for job in jobs), "")
+
+
+def _resolve(place: StoragePath) -> StoragePath:
+    return place.resolve() if isinstance(place, Path) else place
+
+
+def list_registered_runs() -> list[RunFolder]:
+    return [RunFolder(entry.folder) for entry in registry.list_runs() if entry.folder.is_dir()]
+
+
+def list_unregistered_runs() -> list[RunFolder]:
+    """Return the other runs in ./runs. They are deleted only by id or path, and may need another run's checkpoints."""
+    _, unlisted = unlisted_runs.list_runs()
+    return [RunFolder(entry.folder) for entry in unlisted]
 
 
 def list_roots(folder: RunFolder) -> list[Path]:

@@ -24,6 +24,8 @@ from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, read_outline
 
 CONTROL: Final = ".zrun"
 """The folder in `checkpoint.dir` for zrun's own records, such as claims and damage markers."""
+SET_ASIDE: Final = "after-"
+"""Begins the names of the folders in CONTROL to which `zrun resume --step` moves the later checkpoints."""
 _FOLDER: Final = re.compile(r"step-(\d{6,})")
 _IN_PLACE_FOLDER: Final = re.compile(r"step-(\d{6,})\.attempt-(\d+)(?:\.\d+)?")
 """The name of a checkpoint written in place. The final number is added if the attempt saves the same step again."""

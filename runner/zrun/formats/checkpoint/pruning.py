@@ -11,6 +11,7 @@ A folder with *added files* is never deleted. Those are files that the user or a
 import errno
 import secrets
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from zrun.core.host.shared_files import make_shared_folder
@@ -22,6 +23,7 @@ from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, Successor, find_reason_to_keep
 from zrun.formats.checkpoint.directory import (
     CONTROL,
+    SET_ASIDE,
     CheckpointInfo,
     claimed_resume_steps,
     newest_resume_step,
@@ -57,6 +59,33 @@ def plan_pruning(
     )
     return retention.apply_policy(
         checkpoints, keep, protected, damaged_too=damaged_too, changes_of=_describe_added_files
+    )
+
+
+def plan_set_aside(directory: StoragePath, *, may_delete: bool) -> list[RetentionDecision]:
+    """Decide on the checkpoints that `zrun resume --step` has moved aside. No policy covers them. Raises OSError."""
+    control = directory / CONTROL
+    names = sorted(name for name in get_storage(directory).folders(control) if name.startswith(SET_ASIDE))
+    decisions = []
+    for name in names:
+        checkpoints = scan(control / name, tensors=False)
+        pinned = pins.pinned(directory, checkpoints)
+        for checkpoint in checkpoints:
+            protection = find_reason_to_keep(_describe_state(directory, checkpoint, pinned), Occasion.USER_COMMAND)
+            reason = f"set aside in {CONTROL}/{name}" + ("" if may_delete else "; --damaged deletes it")
+            decisions.append(
+                RetentionDecision(checkpoint, keep=bool(protection) or not may_delete, reason=protection or reason)
+            )
+    return decisions
+
+
+def _describe_state(directory: StoragePath, checkpoint: CheckpointInfo, pinned: Collection[int]) -> SavedState:
+    return SavedState(
+        checkpoint.step,
+        is_readable=checkpoint.read_error is None,
+        is_being_read=get_storage(directory).being_read(checkpoint.path),
+        is_pinned=checkpoint.step in pinned,
+        changes=_describe_added_files(checkpoint),
     )
 
 
@@ -103,14 +132,7 @@ def select_deletable(
     pinned = pins.pinned(directory, proposed)
     deletable = []
     for checkpoint in proposed:
-        state = SavedState(
-            checkpoint.step,
-            is_readable=checkpoint.read_error is None,
-            is_being_read=get_storage(directory).being_read(checkpoint.path),
-            is_pinned=checkpoint.step in pinned,
-            is_requested=checkpoint.step in requested,
-            changes=_describe_added_files(checkpoint),
-        )
+        state = replace(_describe_state(directory, checkpoint, pinned), is_requested=checkpoint.step in requested)
         if not find_reason_to_keep(state, ground):
             deletable.append(checkpoint)
     return deletable

@@ -19,6 +19,7 @@ from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.directory import CONTROL, scan
 from zrun.formats.checkpoint.leftovers import list_leftovers
+from zrun.state.housekeeping import move_later_aside
 
 Captured = pytest.CaptureFixture[str]
 
@@ -205,3 +206,23 @@ def test_prune_gives_the_error_as_the_reason_why_a_checkpoint_has_stayed(run, ca
     monkeypatch.setattr(pruning, "delete", refuse)
     reasons = {row["step"]: row["reason"] for row in told(capsys, "prune", code=1)["rows"]}
     assert reasons[10] == reasons[30] == "could not be deleted: read-only"
+
+
+@pytest.mark.parametrize(("state", "kept"), [("STOPPED", [40, 10]), ("SUCCEEDED", [40])])
+def test_prune_keeps_the_checkpoint_from_which_a_branch_starts(run, make_run, capsys, state, kept):
+    make_run("branch-0000bb", state=state, spec={"checkpoint": {"resume": str(run.checkpoints / "step-000010")}})
+    rows = told(capsys, "prune", "gpt2", "--last", "1")["rows"]
+    assert steps(run) == kept
+    assert ("branch-0000bb" in rows[-1]["reason"]) == (state == "STOPPED")
+
+
+def test_prune_frees_what_a_resume_has_set_aside_only_on_request(run, make_run, capsys):
+    told(capsys, "pin", "30", "gpt2")
+    make_run("branch-0000bb", state="STOPPED", spec={"checkpoint": {"resume": str(run.checkpoints / "step-000020")}})
+    aside = move_later_aside(run.checkpoints, "gpt2-0000aa", 10)
+    rows = told(capsys, "prune", "gpt2", "--older-than", "0s")["rows"]
+    assert [(row["step"], row["deleted"]) for row in rows] == [(10, False), (40, False), (30, False), (20, False)]
+    assert "--damaged" in rows[1]["reason"]
+
+    told(capsys, "prune", "gpt2", "--damaged")
+    assert (steps(run), [found.step for found in scan(aside)]) == ([10], [30, 20])

@@ -6,13 +6,14 @@ deleted by age, unless it holds files that zrun has not written.
 
 import time
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
 import click
 
 from zrun.cli.commands.ckpt.target import find_step, progress_bar, read_retention, resolve_directory, where_argument
+from zrun.cli.housekeeping import removal
 from zrun.cli.options import json_option, parse_age
 from zrun.cli.output import console
 from zrun.core.errors import Exit, UsageError
@@ -83,21 +84,22 @@ def unpin(step: int, where: str | None, as_json: bool) -> int:
     metavar="AGE",
     help="Delete files left by failed saves once they have been unmodified for this long.",
 )
-@click.option("--damaged", is_flag=True, help="Also delete partial, corrupt and all overtaken checkpoints.")
+@click.option("--damaged", is_flag=True, help="Also delete partial, corrupt, overtaken and set-aside checkpoints.")
 @json_option
 def prune(
     where: str | None, dry_run: bool, last: int | None, every: int | None, older_than: str, damaged: bool, as_json: bool
 ) -> int:
     """Delete checkpoints according to the job's retention policy (checkpoint.keep).
 
-    The last valid checkpoint is never deleted, nor is one that is pinned, is being read, or has files that zrun has not
-    written. Unfinished saves and other leftover files are deleted by age.
+    The last valid checkpoint is never deleted, nor is one that is pinned, is being read, is needed by another run, or
+    has files that zrun has not written. Unfinished saves and other leftover files are deleted by age.
     """
     age_s = parse_age(older_than)
     directory = resolve_directory(where, changes=not dry_run)
     decisions = pruning.plan_pruning(
         directory, scan(directory, tensors=False), _resolve_policy(where, last, every), damaged_too=damaged
     )
+    decisions = _keep_needed(directory, [*decisions, *pruning.plan_set_aside(directory, may_delete=damaged)])
 
     # A *draft* is a save that is not committed yet. If it has all its parts, it is the job's newest state and must
     # stay, because the next attempt commits it.
@@ -126,6 +128,20 @@ def prune(
     for path, text in errors.items():
         console.say(f"zrun: {path} {text}", "red")
     return Exit.OWN_FAILURE if errors else Exit.DONE
+
+
+def _keep_needed(directory: StoragePath, decisions: list[RetentionDecision]) -> list[RetentionDecision]:
+    """Spare the checkpoints for which `zrun rm` would refuse to delete their run."""
+    if all(decision.keep for decision in decisions):
+        return decisions
+    needed_places = removal.list_needed_places([*removal.list_registered_runs(), *removal.list_unregistered_runs()])
+    checked = []
+    for decision in decisions:
+        path = decision.checkpoint_info.path
+        # A run may have been started from it before it was set aside.
+        reason = "" if decision.keep else removal.find_dependent([path, directory / path.name], needed_places)
+        checked.append(replace(decision, keep=True, reason=reason) if reason else decision)
+    return checked
 
 
 def _resolve_policy(where: str | None, last: int | None, every: int | None) -> RetentionPolicy:

@@ -10,10 +10,16 @@ from typing import Any
 import click
 
 from zrun.cli.housekeeping.only_copies import find_final_weights, find_only_copies
-from zrun.cli.housekeeping.removal import Removal, find_obstacle, plan_removal
+from zrun.cli.housekeeping.removal import (
+    Removal,
+    find_obstacle,
+    list_registered_runs,
+    list_unregistered_runs,
+    plan_removal,
+)
 from zrun.cli.options import complete_job, json_option, parse_age
 from zrun.cli.output import console
-from zrun.client import registry, slurm_queue, slurm_record, unlisted_runs
+from zrun.client import slurm_queue, slurm_record
 from zrun.client.lookup import find
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
@@ -41,7 +47,7 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
     for target in targets:
         target.check_chosen()
     folders = dict.fromkeys(target.local_folder() for target in targets)
-    kept_runs = [folder for folder in (*_known_runs(), *_unlisted_runs()) if folder not in folders]
+    kept_runs = [folder for folder in (*list_registered_runs(), *list_unregistered_runs()) if folder not in folders]
     for folder in folders:
         if obstacle := find_obstacle(folder, kept_runs, unfinished=unfinished):
             hint = f"stop it with `zrun stop {folder.job}`"
@@ -68,9 +74,9 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
     """
     cutoff = time.time() - parse_age(older_than)
     states = FINAL if preempted else FINAL - {JobState.PREEMPTED}
-    registered = _known_runs()
+    registered = list_registered_runs()
     old = [run for run in registered if _ended_at(run) <= cutoff and _state(run) in states]
-    known = [*registered, *_unlisted_runs()]
+    known = [*registered, *list_unregistered_runs()]
 
     for run in [*old]:
         if reason := _describe_final_weights(run):
@@ -106,16 +112,6 @@ def _find_obstacles(old: list[RunFolder], known: list[RunFolder]) -> dict[RunFol
     """Map each of the `old` runs that must not be deleted to the reason."""
     kept_runs = [run for run in known if run not in old]
     return {run: obstacle for run in old if (obstacle := find_obstacle(run, kept_runs))}
-
-
-def _known_runs() -> list[RunFolder]:
-    return [RunFolder(entry.folder) for entry in registry.list_runs() if entry.folder.is_dir()]
-
-
-def _unlisted_runs() -> list[RunFolder]:
-    """Return the other runs in ./runs. They are deleted only by id or path, and may need another run's checkpoints."""
-    _, unlisted = unlisted_runs.list_runs()
-    return [RunFolder(entry.folder) for entry in unlisted]
 
 
 def _state(folder: RunFolder) -> str:
