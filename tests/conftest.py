@@ -2,7 +2,6 @@
 
 import itertools
 import os
-import resource
 import signal
 from collections.abc import Iterator
 
@@ -20,11 +19,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # begun under nohup
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
-
-# zrun never frees a process group (see `leak_group`), so each Session in this process leaves four descriptors open. The
-# usual soft limit of 1,024 is too low for that.
-_soft_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-resource.setrlimit(resource.RLIMIT_NOFILE, (max(_soft_limit, min(_hard_limit, 16384)), _hard_limit))
 
 
 _registries = itertools.count()

@@ -8,10 +8,12 @@ from typing import Any
 import torch.distributed as dist
 
 from zrun.watch.objects.wrappers import as_object_list
-from zrun.watch.rank.tree import leak_group
+from zrun.watch.rank.tree import leak_group, release_group
 
 aborted = threading.Event()
 """Set before zrun aborts this rank's communicators. Device state may hold unreduced data from then on."""
+_single_groups: list[Any] = []
+"""Holds the newest default group, if the job has one rank."""
 
 
 def _on_accelerator(models: Any) -> bool:
@@ -30,9 +32,24 @@ def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
         else:  # a single process may have no MASTER_ADDR or MASTER_PORT
             dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=1)  # type: ignore[attr-defined]
         atexit.register(_destroy_group)
-    # Never free the group: torch can deadlock when its last owner, which may be a DDP model, lets go of it.
-    leak_group(dist.group.WORLD)
+    # Keep the group alive: torch can deadlock when its last owner, which may be a DDP model, lets go of it.
+    if dist.get_world_size() == 1:
+        _hold_single_group(dist.group.WORLD)
+    else:
+        leak_group(dist.group.WORLD)
     return dist.get_rank(), dist.get_world_size()
+
+
+def _hold_single_group(group: Any) -> None:
+    """Keep a group of one rank until another has replaced it. Each has four descriptors.
+
+    The deadlock needs a thread of the group that is still finishing a collective. That is over once the script has
+    destroyed the group and created the next.
+    """
+    if _single_groups and _single_groups[0] is not group:
+        release_group(_single_groups[0])
+    _single_groups[:] = [group]
+    leak_group(group)
 
 
 def _destroy_group() -> None:

@@ -242,6 +242,13 @@ def leak_group(group: Any) -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
 
+def release_group(group: Any) -> None:
+    """Undo `leak_group`, for a group whose threads are idle."""
+    if id(group) in _leaked:
+        _leaked.remove(id(group))
+        ctypes.pythonapi.Py_DecRef(ctypes.py_object(group))
+
+
 def _open_sockets() -> set[tuple[int, str]]:
     """The descriptor and the name of each socket of this process."""
     sockets = set()
