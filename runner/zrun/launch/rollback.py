@@ -10,7 +10,7 @@ from zrun.core.batches.batch_id import ordinal_of
 from zrun.core.errors import NotFoundError, UsageError, ZrunError
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.directory import scan
-from zrun.formats.checkpoint.manifest import Manifest
+from zrun.formats.checkpoint.manifest import Manifest, read_outline
 from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import spec_from_dict
 
@@ -74,7 +74,12 @@ def _find_checkpoint(target: Target, step: int) -> Manifest:
             "choose an earlier step, or start a new run from it with checkpoint.resume: PATH",
         )
     if step in complete:
-        return complete[step]
+        # A listing has no values.
+        path = next(checkpoint.path for checkpoint in own_checkpoints if checkpoint.manifest is complete[step])
+        try:
+            return read_outline(path, tensors=False)
+        except OSError as error:
+            raise ZrunError(f"cannot read {path}: {error}") from error
 
     if not own_checkpoints:
         raise UsageError(

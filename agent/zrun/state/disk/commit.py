@@ -170,8 +170,10 @@ def prune(
     the attempt's claim file, which normally protects it, has been removed.
     """
     reached("prune")
+    # Check those that count towards `last`, and the one that has just ceased to.
+    checkpoints = scan(directory, tensors=False, reread=last + 1)
     # Each fate says whether one checkpoint is kept, and why.
-    fates = pruning.plan_pruning(directory, scan(directory, tensors=False), RetentionPolicy(last, every))
+    fates = pruning.plan_pruning(directory, checkpoints, RetentionPolicy(last, every))
     for fate in fates:
         if fate.has_added_files:
             warn(f"{fate.checkpoint_info.path} is not deleted, because {fate.reason}")

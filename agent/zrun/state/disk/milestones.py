@@ -17,9 +17,10 @@ from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.directory import CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import RetentionPolicy
+from zrun.formats.checkpoint.summaries import RETENTION_MARK
 from zrun.watch.errors import failed_writes
 
-MARK: Final = "keep/default"
+MARK: Final = RETENTION_MARK
 """Its value has the fields of the RetentionPolicy. Earlier releases ignore a key with a slash that they do not know."""
 _FREED_WITHIN_S: Final = 10.0
 """ZFS and Lustre free a deleted file's blocks some seconds later."""

@@ -135,7 +135,7 @@ def _sizes(directory: StoragePath) -> list[int]:
     try:
         return [
             checkpoint.manifest.bytes
-            for checkpoint in scan(directory, tensors=False)
+            for checkpoint in scan(directory, tensors=False, reread=0)
             if checkpoint.state == "complete" and checkpoint.manifest
         ]
     except OSError:

@@ -11,7 +11,7 @@ rename, so there it is written *in place*, under a name such as `step-000500.att
 import contextlib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from zrun.core.release import stamp
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.manifest import MANIFEST, Manifest, read_outline
+from zrun.formats.checkpoint.summaries import Summaries
 
 CONTROL: Final = ".zrun"
 """The folder in `checkpoint.dir` for zrun's own records, such as claims and damage markers."""
@@ -165,11 +166,13 @@ class CheckpointInfo:
         return self.manifest is not None and self.manifest.left_early
 
 
-def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo]:
+def scan(directory: StoragePath, *, tensors: bool = True, reread: int | None = None) -> list[CheckpointInfo]:
     """List all checkpoints, newest first, checking manifests and file sizes only. Raises OSError.
 
-    Pass `tensors=False` unless the manifests' tensors are needed; see `read_outline`. Unfinished saves
-    are omitted; zrun.formats.checkpoint.leftovers lists them.
+    Pass `tensors=False` unless the manifests' tensors or values are needed; see summaries.py. `reread` then limits
+    the reading of known manifests to that many complete checkpoints. The files of all are checked in any case.
+
+    Unfinished saves are omitted; zrun.formats.checkpoint.leftovers lists them.
     """
     folders = [(name, parse_step(name)) for name in get_storage(directory).folders(directory)]
     if not folders:
@@ -177,11 +180,20 @@ def scan(directory: StoragePath, *, tensors: bool = True) -> list[CheckpointInfo
 
     resume_steps = claimed_resume_steps(directory)
     markers = _damage_markers(directory)
-    checkpoints = [
-        _inspect(directory / name, step, resume_steps, markers, tensors=tensors)
-        for name, step in folders
-        if step is not None
-    ]
+    summaries = Summaries(directory)
+
+    def read_unless_known(folder: StoragePath) -> Manifest:
+        return summaries.read(folder, trusted_size=get_storage(folder).files(folder).get(MANIFEST))
+
+    checkpoints = []
+    complete_count = 0
+    for step, name in sorted(((step, name) for name, step in folders if step is not None), reverse=True):
+        read_summary = summaries.read if reread is None or complete_count < reread else read_unless_known
+        checkpoint = _inspect(directory / name, step, resume_steps, markers, read_outline if tensors else read_summary)
+        checkpoints.append(checkpoint)
+        complete_count += checkpoint.state == "complete"
+    if not tensors:
+        summaries.remember()
     finished = [checkpoint for checkpoint in checkpoints if not _is_unfinished(checkpoint)]
     return sorted(finished, key=_order_of, reverse=True)
 
@@ -191,12 +203,11 @@ def _inspect(
     step: int,
     claimed: Mapping[int, int | None],
     markers: dict[int, dict[str, Any]],
-    *,
-    tensors: bool,
+    read_manifest: Callable[[StoragePath], Manifest],
 ) -> CheckpointInfo:
     """Determine a folder's state from its manifest, its files' sizes, the damage `markers` and the claims."""
     try:
-        manifest = read_outline(folder, tensors=tensors)
+        manifest = read_manifest(folder)
         sizes = get_storage(folder).files(folder)
     except FileNotFoundError:
         return CheckpointInfo(
@@ -265,7 +276,8 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
         checkpoints = [checkpoint for checkpoint in scan(place, tensors=False) if not checkpoint.is_left_early]
     else:
         # `place` is itself a checkpoint. No claims are passed, so it counts even if it was overtaken.
-        checkpoints = [_inspect(place, step_in_name, {}, _damage_markers(place.parent), tensors=False)]
+        read_manifest = Summaries(place.parent).read
+        checkpoints = [_inspect(place, step_in_name, {}, _damage_markers(place.parent), read_manifest)]
 
     steps = []
     for checkpoint in checkpoints:

@@ -21,6 +21,7 @@ from zrun.decisions.views.decoding import decode_status
 from zrun.formats.checkpoint import drafts, pins
 from zrun.formats.checkpoint.directory import CheckpointInfo, mark_damaged, scan, unmark_damaged
 from zrun.formats.checkpoint.leftovers import list_leftovers, list_unfinished
+from zrun.formats.checkpoint.manifest import read_outline
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 
@@ -95,7 +96,7 @@ def verify(where: str | None, step: int | None, as_json: bool) -> int:
     from zrun.formats.checkpoint import verify as checking
 
     directory = resolve_directory(where)
-    checkpoints = scan(directory)
+    checkpoints = scan(directory, tensors=False)
     chosen = checkpoints if step is None else [find_step(directory, checkpoints, step)]
     if not chosen:
         raise NotFoundError(f"no checkpoint in {directory}")
@@ -176,7 +177,8 @@ def export(
         convert.export(checkpoint.path, target, options, as_json=as_json)
         return Exit.DONE
 
-    with progress_bar("exporting", exporting.export_bytes(checkpoint.manifest, only_model=only_model)) as advance:
+    size = exporting.export_bytes(read_outline(checkpoint.path), only_model=only_model)
+    with progress_bar("exporting", size) as advance:
         report = exporting.export(
             checkpoint.path, target, consolidate=consolidate, only_model=only_model, on_bytes=advance
         )
@@ -210,7 +212,7 @@ def _record_verification(checkpoint: CheckpointInfo, problems: list[str]) -> Non
 
 
 def _rows(directory: StoragePath) -> list[dict[str, Any]]:
-    checkpoints = scan(directory)
+    checkpoints = scan(directory, tensors=False)
     pinned = pins.pinned(directory, checkpoints)
     store = get_storage(directory)
     return [

@@ -79,7 +79,7 @@ def read_retention(where: str | None) -> dict[str, Any] | None:
 
 def select_checkpoint(directory: StoragePath, where: str | None, step: int | None) -> CheckpointInfo:
     """Select the checkpoint of `step`, or the one that `where` points to, or the newest complete one."""
-    checkpoints = scan(directory)
+    checkpoints = scan(directory, tensors=False)
     if step is None and where is not None:
         # `where` may end in the name of one checkpoint's folder.
         named = [
