@@ -97,7 +97,7 @@ class Loop:
         """Holds `run.state`, the values that the script wants saved."""
         self.updates = Updates(context)
         self.saver = StateSaver(context, self)
-        self._final_weights = context.part(FinalWeights)
+        self._result_guard = Guard("the check that the final weights are stored", context.warn)
         self._early_exit = EarlyExit(context)
         self._seed = context.part(RunSeed)
         self._rng = components.feeder.generators
@@ -192,11 +192,19 @@ class Loop:
             context.heartbeat.set_total(planned_steps + self.feeder.added_steps)
 
         if self.training.has_restored:  # the job has a checkpoint directory
-            optimizers = [*self.train_state.optimizers.values()]
-            self._final_weights.loop_began(optimizers, [*self.train_state.parameters().values()], self._locate)
-            self.saver.after_last_save = self._final_weights.last_save_ended
+            self._result_guard.call(self._follow_final_weights)
         if self.training.has_restored and isinstance(checkpoints := self.saver.checkpoints, CheckpointManager):
             self._early_exit.loop_began(checkpoints, self.train_state, self.saver.read_progress, self._nan_placeholders)
+
+    def _follow_final_weights(self) -> None:
+        final_weights = self.context.part(FinalWeights)
+        self.saver.after_last_save = self._result_guard.wrap(final_weights.last_save_ended)
+        optimizers = [*self.train_state.optimizers.values()]
+        final_weights.loop_began(optimizers, [*self.train_state.parameters().values()], self._locate)
+
+    def _note_loop_ended(self) -> None:
+        with self._result_guard:
+            self.context.part(FinalWeights).loop_ended()
 
     def _locate(self) -> tuple[int, int]:
         return self.step, self.updates.count
@@ -529,7 +537,7 @@ class Loop:
         self.training.remove_saver(self.saver)
         self.updates.close()
         self.feeder.close()
-        self._final_weights.loop_ended()
+        self._note_loop_ended()
         self._seed.loop_ended()
         if is_abandoned:
             self._early_exit.iterator_closed()
@@ -543,7 +551,7 @@ class Loop:
         self.run_state.end_checks()
         self.updates.close()
         self.training.remove_saver(self.saver)
-        self._final_weights.loop_ended()
+        self._note_loop_ended()
 
         if error is not None and report.is_failure(error):
             # Report now, because the script's cleanup may be slow. The report is final once the script has ended.
