@@ -17,6 +17,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -203,7 +204,12 @@ class PartWriter:
                 return None
             return self._commit(draft, [json.loads(self._store.read(path)) for path in paths])
         except (FileNotFoundError, json.JSONDecodeError):
-            return None  # another rank has finished at the same time, and is ahead of this one or will follow it
+            # Another rank has finished at the same time, and is ahead of this one or will follow it.
+            # If it has renamed the folder, this rank's own try has created an empty one again.
+            if isinstance(draft.folder, Path):
+                with suppress(OSError):
+                    draft.folder.rmdir()
+            return None
         except IncompleteStateError:
             for folder in folders:
                 with suppress(OSError):
