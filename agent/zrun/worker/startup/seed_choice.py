@@ -163,7 +163,7 @@ def _continued_checkpoints(resume: str) -> Iterator["Manifest"]:
         yield from _read_manifests(resume)
 
 
-def _read_manifests(location: str) -> list["Manifest"]:
+def _read_manifests(location: str) -> Iterator["Manifest"]:
     """Read a checkpoint, or a folder of them. An imported checkpoint has no seed, and is left out."""
     # Only now: most ranks never get here, and all should start quickly.
     from zrun.core.storage.factory import get_storage
@@ -172,10 +172,18 @@ def _read_manifests(location: str) -> list["Manifest"]:
     from zrun.formats.checkpoint.manifest import MANIFEST, read_outline
 
     place = parse_location(location)
-    manifests: list[Manifest | None] = []
-    with suppress(OSError, CheckpointError, UnicodeDecodeError):
+    unreadable = (OSError, CheckpointError, UnicodeDecodeError)
+    folders = []
+    with suppress(*unreadable):
         if get_storage(place).exists(place / MANIFEST):
-            manifests = [read_outline(place, tensors=False)]
+            folders = [place]
         else:
-            manifests = [save.manifest for save in scan(place, tensors=False) if save.state == "complete"]
-    return [manifest for manifest in manifests if manifest is not None and "seed" in manifest.fingerprint]
+            folders = [save.path for save in scan(place, tensors=False) if save.state == "complete"]
+
+    for folder in folders:
+        try:
+            manifest = read_outline(folder, tensors=False)  # a listing lacks the values, which have the seed
+        except unreadable:
+            continue
+        if "seed" in manifest.fingerprint:
+            yield manifest
