@@ -49,7 +49,10 @@ SHARED = {
     "--json": "Print machine-readable output.",
     "--coordinator": "Address the [cluster](cluster.md) at this URL, with the token from the "
     "[environment](environment.md#commands-and-services).",
-    "--set": "Set a field of [job.yaml](job-yaml.md), as `a.b=c`. For `doctor`, it applies to the jobs of `--gpu`.",
+    "--set": (
+        "Set a field of [job.yaml](job-yaml.md), as `a.b=c`. For `doctor`, it applies to the jobs of `--gpu`. "
+        "`resume` takes only `data.max_quarantined`."
+    ),
     "--env": "Set a variable, as `K=V`, or copy `K` from this shell. The short form is `-e`.",
 }
 TORCHRUN_OPTIONS = """\

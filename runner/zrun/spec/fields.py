@@ -370,8 +370,8 @@ DATA: Final = Block(
         Field(
             "max_quarantined",
             with_explicit_flag(number("a number of batches or samples", at_most=1_000_000), 0),
-            "How many samples or batches zrun may replace or skip. One more fails the job. Without this field, "
-            f"`on_bad_loss: skip` may skip {job.USUAL_MAX_QUARANTINED}, and a resumed run keeps its limit.",
+            "How many samples or batches zrun may replace or skip. One more fails the job. The default is 0, but "
+            f"`on_bad_loss: skip` may then skip {job.USUAL_MAX_QUARANTINED}, and a resumed run keeps its limit.",
             ("max_quarantined", "max_explicit"),
         ),
         Field(
