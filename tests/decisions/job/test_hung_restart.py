@@ -8,6 +8,7 @@ from tests.support.decisions.stalls import StallingJob
 
 from zrun.core.ipc.heartbeat import Phase
 from zrun.decisions.hang.earlier_stalls import ended_without_proof
+from zrun.decisions.job.hung_restart import SKIP_SAVE
 from zrun.decisions.job.state import BudgetUsage
 from zrun.decisions.views.goodput import time_by_cause
 from zrun.spec.job import Restart, Watchdog
@@ -16,8 +17,8 @@ from zrun.wire.order import End
 PATIENT = Watchdog(patience_s=600.0)
 
 
-def restarted(kind, phase=Phase.STEP, lasts_s=60.0, watchdog=None):
-    job = StallingJob(watchdog=watchdog).train(600.0)
+def restarted(kind, phase=Phase.STEP, lasts_s=60.0, watchdog=None, loop="trainer"):
+    job = StallingJob(loop, watchdog=watchdog).train(600.0)
     outcome = job.stall(kind, phase, lasts_s=lasts_s, goes_on=False)
     job.play.given(asks("restart"))
     return job, " ".join(" ".join(outcome.lines).split())
@@ -68,6 +69,29 @@ def test_the_incident_gets_its_cost_and_changes_no_later_decision():
     spent = time_by_cause(job, stalled.play.now)
     assert (spent["hang"], spent["down"]) == pytest.approx((60, 2), abs=2)
     assert (job.spent, ended_without_proof(job), job.timers) == (BudgetUsage(), [], {})
+
+
+def test_a_script_that_saves_on_sigterm_gets_it_and_the_time_for_its_save():
+    job, _ = restarted("idle", watchdog=PATIENT, loop="plain")
+    assert ending(job.play.given(After(3.0)).job).how is End.SAVE
+    saving = replace(job.job.open_incident.suspected, busy=True, outside_save=False)
+    assert ending(job.play.given(saving, After(100.0)).job).how is End.SAVE
+
+
+def test_a_script_whose_handler_only_sets_a_flag_is_ended_after_ten_seconds():
+    job, _ = restarted("idle", watchdog=PATIENT, loop="plain")
+    assert ending(job.play.given(After(9.0)).job).how is End.SAVE
+    assert ending(job.play.given(After(2.0)).job).how is End.KILL
+
+
+@pytest.mark.parametrize(("lasts_s", "outcome"), [(60.0, "fault"), (5.0, "stopped")])
+def test_a_hang_that_sigterm_ends_is_an_incident_but_a_short_pause_is_not(lasts_s, outcome):
+    stalled, _ = restarted("idle", lasts_s=lasts_s, loop="plain")
+    stalled.play.given(After(2.0), heard("a", "idle", 1, step=1500), After(8.0))
+    job = stalled.play.given(heard("a", "running", 2), started(2, 750)).done()
+    assert (job.attempts[0].outcome, job.attempts[1].requested_attempt) == (outcome, 2)
+    assert (job.spent, ended_without_proof(job)) == (BudgetUsage(), [])
+    assert SKIP_SAVE not in job.timers
 
 
 def test_a_job_without_restarts_restarts_on_request():

@@ -153,6 +153,7 @@ class StallingJob:
     def _row(self, rank, phase, age_s, flags=0, *, collectives=10, cpu=0.0):
         step = 0 if phase is Phase.SETUP else self.step
         flags = F.ALIVE | F.RECORDER | flags | (F.STEPPING if step else 0)
+        flags |= 0 if self.loop == "plain" else F.STOPS_AT_STEP
         collectives = collectives if self.ranks > 1 else 0
         return RankRow(rank, 1, step, phase, None, age_s, age_s, 0.4, collectives, age_s, "all_reduce", cpu, "S", flags)
 

@@ -16,7 +16,7 @@ const ACTIONS = {
   },
   restart: {
     name: "Restart", title: (job) => `Restart ${job}?`, go: "Restart",
-    text: "All ranks save at the next common step and exit; a new attempt continues from there. In a hang, they are ended without a save.", line: (job) => `zrun restart ${job}`,
+    text: "All ranks save at the next common step and exit; a new attempt continues from there. In a hang, zrun does not wait for that save.", line: (job) => `zrun restart ${job}`,
   },
   stop: {
     name: "Stop", title: (job) => `Stop ${job}?`, go: "Stop", danger: true,

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import structs
 
 from zrun.core.ipc.meetings import MeetingPosition
+from zrun.core.ipc.rows import RowFlag
 from zrun.decisions.events import Suspected
 from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.observer import RankHistory
@@ -156,6 +157,7 @@ def build_suspicion(
         waiters=list_waiters(diagnosis),
         stages=list(first.pipeline_stages),
         outside_save=not any(observed.may_be_saving for observed in [*diagnosis.culprits, *running_others]),
+        gets_sigterm=any(RowFlag.STOPS_AT_STEP not in observed.row.flags for observed in diagnosis.culprits),
     )
 
     no_progress_s = {observed.rank: observed.no_progress_s for observed in diagnosis.culprits}

@@ -18,6 +18,7 @@ from zrun.core.states import ReasonCode
 from zrun.decisions.actions import RecordNodeFault
 from zrun.decisions.advice.table import advise
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.hung_restart import note_exits
 from zrun.decisions.job.incidents.diagnosis import update_verdict
 from zrun.decisions.job.incidents.evidence import SETTLE, is_evidence_complete
 from zrun.decisions.job.membership.exclusion import exclude
@@ -101,6 +102,7 @@ def advance_stopping(context: EventContext) -> None:
     if not all_down(job):
         return
 
+    note_exits(context)
     own_incident = _incident_of(job, attempt)
     # zrun itself has requested this stop, because a rank reported that a resume was or would be wrong.
     if (risk := attempt.fatal_risk) is not None:

@@ -3,6 +3,9 @@
 The restart begins like any other (stop.py). As soon as the stall has lasted long enough for the console to call it a
 hang, which it usually has, the ranks are ended as after a fault. The suspicion becomes an incident with a cost, but
 the restart policy is not asked, so the job restarts whatever its budgets say, and uses none.
+
+A script for which zrun does not save gets its SIGTERM first, since its handler or `finally` block may save even in a
+hang. It is ended only if it then stays idle.
 """
 
 import math
@@ -20,6 +23,8 @@ from zrun.wire.order import End
 
 SKIP_SAVE: Final = "skip-save"
 """The timer after which a requested restart gives up its save."""
+_HANDLER_S: Final = 10.0
+"""How long a script has after SIGTERM to exit, or to show work."""
 
 
 def save_skipped_at(event: Suspected) -> float:
@@ -41,7 +46,8 @@ def plan_to_skip_save(context: EventContext) -> None:
     if incident is None or not incident.suspicion or incident.suspected is None:
         return
     if (skipped_at := save_skipped_at(incident.suspected)) < math.inf:
-        context.set_timer_at(SKIP_SAVE, max(skipped_at, context.now))
+        handler_s = _HANDLER_S if incident.suspected.gets_sigterm else 0.0
+        context.set_timer_at(SKIP_SAVE, max(skipped_at, context.now + handler_s))
 
 
 def follow_suspicion(context: EventContext, event: Suspected) -> None:
@@ -53,14 +59,30 @@ def follow_suspicion(context: EventContext, event: Suspected) -> None:
 def skip_save(context: EventContext) -> None:
     job = context.job
     request = job.pending_stop
+    if request is not None and request.how is not End.KILL and _confirm_hang(context):
+        job.pending_stop = replace(request.as_kill(), why=f"{request.why} during a hang")
+        context.set_reason(f"{job.pending_stop.why}, so the ranks are ended without a save")
+
+
+def note_exits(context: EventContext) -> None:
+    """Call once the ranks have exited. If SIGTERM has ended them before the kill was due, the hang still has a cost."""
+    if SKIP_SAVE in context.job.timers:
+        context.cancel_timers(SKIP_SAVE)
+        _confirm_hang(context)
+
+
+def _confirm_hang(context: EventContext) -> bool:
+    """Turn the suspicion into an incident, and return whether that was possible."""
+    job = context.job
     incident = current_incident(job)
-    if job.stage is not Stage.RENEWING or request is None or request.how is End.KILL:
-        return
-    if incident is None or not incident.suspicion or any(node.stopped_at is not None for node in members(job)):
-        return  # a fault has come first, or the ranks are saving
+    if job.stage is not Stage.RENEWING or incident is None or incident.suspected is None:
+        return False
+    if not incident.suspicion or any(node.stopped_at is not None for node in members(job)):
+        return False  # a fault has come first, or the ranks are saving
+    if context.now < save_skipped_at(incident.suspected):
+        return False  # the pause was too short to be called a hang
 
     incident.ended_on_request = True
     confirm_incident(context, failures=(), lost_node="", summary="")
     incident.stood_s = job.stage_since - incident.opened_at  # the time since the request counts as the recovery's
-    job.pending_stop = replace(request.as_kill(), why=f"{request.why} during a hang")
-    context.set_reason(f"{job.pending_stop.why}, so the ranks are ended without a save")
+    return True
