@@ -22,7 +22,7 @@ from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 from zrun.core.interpreters import is_installed_apart, own_command, training_folders
 
 _STARTING_COMMANDS: Final = frozenset({"run", "launch", "resume", "agent", "coordinator", "doctor", "drill"})
-"""Only these check zrun's dependencies, which takes too long for the light commands."""
+"""Only these check zrun's dependencies, since the light commands import hardly any."""
 
 
 class LazyCommands(click.Group):
