@@ -61,6 +61,16 @@ def test_the_status_says_for_whom_a_rank_waits_on_its_gpu():
     assert any("waiting" in line and "rank 1, on its GPU" in line for line in describe_status(status))
 
 
+@pytest.mark.parametrize(("phase", "word"), [(Phase.DONE, "exiting"), (Phase.STEP, "ok")])
+def test_the_status_shows_the_line_of_a_rank_that_outlives_its_script(phase, word):
+    job = StallingJob().train(600.0)
+    warning = "the script has finished, but its exit is idle: rank 0 at train.py:26"
+    node = LiveNode(rows=[row(0, 0.1, phase=phase)], warnings=[warning])
+    text = "\n".join(describe_status(decode_status(as_json(job_view(job.job, job.play.now, {"a": node})))))
+    assert re.search(rf"0 +a +{word} ", text)
+    assert (warning in text) is (phase is Phase.DONE)
+
+
 def test_a_job_that_is_stopped_during_a_stall_has_it_in_its_verdict():
     job = stalled("first-collective", Phase.SETUP)
     job.play.given(asks("stop"), After(1.0), heard("a", "idle", 1), After(600.0))

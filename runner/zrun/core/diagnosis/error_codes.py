@@ -44,3 +44,4 @@ NOT_RESTORABLE: Final = frozenset({ErrorCode.CHECKPOINT_MISMATCH, ErrorCode.CHEC
 # Protocol 4 marks two kinds of entries in an agent's report by these phrases. They cannot be reworded.
 UNKILLABLE_MARKER: Final = "cannot be killed"
 LINGERING_MARKER: Final = "did not exit within"
+SLOW_EXIT_MARKER: Final = "the script has finished, but its exit"

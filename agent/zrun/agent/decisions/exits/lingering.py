@@ -10,7 +10,7 @@ from typing import Final, Literal
 from zrun.agent.decisions.actions import Collect
 from zrun.agent.decisions.attempt.record import AttemptRecord
 from zrun.agent.decisions.state import ACTIVE_STATES, NodeState
-from zrun.core.diagnosis.error_codes import LINGERING_MARKER
+from zrun.core.diagnosis.error_codes import LINGERING_MARKER, SLOW_EXIT_MARKER
 from zrun.core.strings.formatting import format_ranks
 from zrun.decisions.hang.stall_terms import NAMED_AFTER_S
 
@@ -83,7 +83,7 @@ def _describe_lingering(state: NodeState, places: Mapping[int, str]) -> str:
         ranks_by_place.setdefault(_at_place(places, worker.rank), []).append(worker.rank)
     who = ", ".join(f"{format_ranks(ranks)}{place}" for place, ranks in ranks_by_place.items())
     activity = "is idle" if record.linger_named_as == "idle" else "is still busy"
-    text = f"the script has finished, but its exit {activity}: {who}"
+    text = f"{SLOW_EXIT_MARKER} {activity}: {who}"
     if state.is_observe_only:
         return text
     return f"{text}; zrun ends it after {state.exit_s:g} s without work (watchdog.exit sets the wait)"

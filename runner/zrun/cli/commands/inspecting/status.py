@@ -21,6 +21,7 @@ from zrun.cli.output.stall_lines import summarize_stall
 from zrun.cli.output.verdict_warnings import format_way_back, risk_lines
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import INTERRUPTED, Target, as_shown
+from zrun.core.diagnosis.error_codes import SLOW_EXIT_MARKER
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.states import FINAL, REQUESTED, JobState
 from zrun.core.strings.formatting import format_list
@@ -75,6 +76,7 @@ def describe_status(view: StatusView) -> list[str]:
     details = [
         *_progress(view),
         *_stall(view),
+        *_shortened(_slow_exit(view)),
         *_bad_losses(view),
         *_format_counters(view),
         *([format_time(view["time"])] if view["time"] else []),
@@ -122,6 +124,17 @@ def _progress(view: StatusView) -> list[str]:
 def _stall(view: StatusView) -> list[str]:
     stall = view.get("stall")
     return [] if stall is None else [summarize_stall(stall), *filter(None, [stall["hint"]])]
+
+
+def _slow_exit(view: StatusView) -> list[str]:
+    """Give an agent's latest warning about ranks that outlive their script, for as long as any does."""
+    if not any(_is_exiting(rank) for node in view["nodes"] for rank in node["ranks"]):
+        return []
+    return [text for text in view["warnings"] if SLOW_EXIT_MARKER in text][-1:]
+
+
+def _is_exiting(rank: RankStatus) -> bool:
+    return rank["state"] == "alive" and rank["phase"] == "done"
 
 
 def _bad_losses(view: StatusView) -> list[str]:
@@ -320,4 +333,6 @@ def _rank_state_word(rank: RankStatus, node: NodeStatus, exit_kind: str) -> str:
         return state
     if node["state"] != "ok":
         return node["state"]
+    if _is_exiting(rank):
+        return "exiting"
     return (describe_stall(rank) or "ok") if rank["watched"] else "not watched"
