@@ -67,7 +67,7 @@ def is_new(job: JobRecord, event: Suspected | Suspended) -> bool:
     if has_new_facts(journaled.stall, event.stall):
         return True
     fields = ("attempt", "ranks", "kind", "provable", "busy", "where", "timed_out", "on_device", "on_purpose")
-    details = ("own_code", "side_lines", "held_by_tracer", "outside_save", "group_arguments")
+    details = ("own_code", "side_lines", "held_by_tracer", "may_skip_save", "group_arguments")
     return any(getattr(journaled, name) != getattr(event, name) for name in (*fields, *details))
 
 

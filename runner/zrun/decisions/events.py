@@ -333,8 +333,8 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     """The pipeline stages of the first suspect."""
     held_by_tracer: str = ""
     """`gdb (pid 123) has paused rank 1`, while that lasts. Only the collective timeout then ends the attempt."""
-    outside_save: bool = False
-    """No save is under way that could still finish. It is false if that is unknown, as in releases up to 0.10.0."""
+    may_skip_save: bool = False
+    """No save is under way that could still finish, and no suspect waits on purpose. False up to release 0.10.0."""
     gets_sigterm: bool = False
     """A rank cannot stop at a common step. So a stop sends SIGTERM at once, on which the script itself may save."""
     group_arguments: dict[int, str] = {}

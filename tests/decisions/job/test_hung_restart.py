@@ -37,6 +37,13 @@ def test_a_job_that_may_reach_its_save_gets_the_time_for_it(kind, phase):
     assert "does so now" not in console
 
 
+@pytest.mark.parametrize("kind", ["requests", "server", "child"])
+def test_so_does_one_that_waits_on_purpose_under_a_set_patience(kind):
+    job, console = restarted(kind, watchdog=PATIENT)
+    assert ending(job.play.given(After(100.0)).job).how is End.SAVE
+    assert "does so now" not in console
+
+
 def test_a_healthy_job_that_is_a_suspect_for_a_moment_saves():
     job, _ = restarted("idle", lasts_s=5.0)
     assert job.job.open_incident.suspicion
@@ -74,7 +81,7 @@ def test_the_incident_gets_its_cost_and_changes_no_later_decision():
 def test_a_script_that_saves_on_sigterm_gets_it_and_the_time_for_its_save():
     job, _ = restarted("idle", watchdog=PATIENT, loop="plain")
     assert ending(job.play.given(After(3.0)).job).how is End.SAVE
-    saving = replace(job.job.open_incident.suspected, busy=True, outside_save=False)
+    saving = replace(job.job.open_incident.suspected, busy=True, may_skip_save=False)
     assert ending(job.play.given(saving, After(100.0)).job).how is End.SAVE
 
 
@@ -96,7 +103,7 @@ def test_a_hang_that_sigterm_ends_is_an_incident_but_a_short_pause_is_not(lasts_
 
 def test_a_job_without_restarts_restarts_on_request():
     play = running(spec_of(restart=Restart(max_restarts=0), watchdog=Watchdog(on_hang="notify")))
-    play.given(verified(1, 60), replace(suspects(1, provable=True), outside_save=True), asks("restart"))
+    play.given(verified(1, 60), replace(suspects(1, provable=True), may_skip_save=True), asks("restart"))
     assert ending(play.job).how is End.KILL
     assert play.given(heard("a", "idle", 1)).done().attempt == 2
 
@@ -115,4 +122,4 @@ def test_a_stop_after_that_request_stops_the_job():
     ],
 )
 def test_a_save_counts_unless_it_waits_for_the_suspect(rows, is_outside):
-    assert Watch(ranks=2).named(rows).outside_save is is_outside
+    assert Watch(ranks=2).named(rows).may_skip_save is is_outside

@@ -27,7 +27,7 @@ from zrun.decisions.hang.signs import LIKELY, confidence_of, find_second_signs, 
 from zrun.decisions.hang.stall import Stall
 from zrun.decisions.hang.stall_facts import WEAK_EVIDENCE_FACTOR, describe_stall
 from zrun.decisions.hang.stall_terms import NAMED_AFTER_S, Activity
-from zrun.decisions.hang.suspicion import MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
+from zrun.decisions.hang.suspicion import DELIBERATE_WAITS, MEETING, SLOW_S, CheckContext, Suspicion, build_suspicion
 from zrun.decisions.hang.timeouts import Limit, format_seconds
 from zrun.decisions.hang.tracers import blame_traced
 from zrun.wire.report import Wait
@@ -40,12 +40,6 @@ _MISMATCH_LIMIT: Final = Limit("mismatch", 10.0, "mismatched collectives cannot 
 """The limit for ranks in mismatched collectives, unless their phase has a shorter one."""
 _CYCLE_LIMIT: Final = Limit("cycle", 30.0, "devices that wait for each other cannot go on")
 """Until then, a cycle of devices may be due to asynchronous collectives beside a long kernel."""
-_DELIBERATE_WAITS: Final = {
-    Wait.LISTENS: "listens for connections",
-    Wait.READS_STDIN: "reads standard input",
-    Wait.CHILD: "has started a child process",
-    Wait.TRAFFIC: "keeps exchanging data with a server",
-}
 
 
 def check_timeout(context: CheckContext, live_ranks: Sequence[ObservedRank], now: float) -> Suspicion | None:
@@ -238,7 +232,7 @@ def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: S
     """
     unblocked_ranks = [observed.rank for observed in diagnosis.culprits if not observed.awaits_peers_or_device]
     signs = []
-    for how, text in _DELIBERATE_WAITS.items():
+    for how, text in DELIBERATE_WAITS.items():
         if ranks := [rank for rank in unblocked_ranks if context.deliberate_waits.get(rank) is how]:
             signs.append(f"{format_ranks(ranks)} {text}")
 

@@ -24,6 +24,12 @@ SLOW_S: Final = 10.0
 """The minimum wait before a rank is reported as slow."""
 MEETING: Final = "a wait for all ranks"
 """What messages call a *meeting*, one of zrun's own exchanges among the ranks."""
+DELIBERATE_WAITS: Final = {
+    Wait.LISTENS: "listens for connections",
+    Wait.READS_STDIN: "reads standard input",
+    Wait.CHILD: "has started a child process",
+    Wait.TRAFFIC: "keeps exchanging data with a server",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +84,7 @@ class Suspicion:
         same_suspects = self.culprits == earlier.culprits and new.provable is old.provable
         activity_changed = (new.busy, new.on_purpose) != (old.busy, old.on_purpose)
         slowness_changed = (new.kind == "slow") is not (old.kind == "slow")
-        return same_suspects and (activity_changed or slowness_changed or new.outside_save != old.outside_save)
+        return same_suspects and (activity_changed or slowness_changed or new.may_skip_save != old.may_skip_save)
 
     def has_progressed(self, live_ranks: Mapping[int, ObservedRank]) -> bool:
         """Return whether a suspect has progressed or been continued, or the wait after an early exit has ended."""
@@ -132,6 +138,11 @@ def build_suspicion(
 
     # A rank that waits for the culprits cannot finish a save that it has begun.
     running_others = [observed for observed in diagnosis.waiting_ranks if not observed.awaits_peers_or_device]
+    may_be_saving = any(observed.may_be_saving for observed in [*diagnosis.culprits, *running_others])
+    # Under a patience that the user has set, such a suspect counts as idle. But it may well go on to a save.
+    waits_on_purpose = any(
+        context.deliberate_waits.get(observed.rank) in DELIBERATE_WAITS for observed in diagnosis.unblocked_culprits
+    )
 
     event = Suspected(
         attempt=context.attempt,
@@ -156,7 +167,7 @@ def build_suspicion(
         sides=list(diagnosis.one_rank_per_side),
         waiters=list_waiters(diagnosis),
         stages=list(first.pipeline_stages),
-        outside_save=not any(observed.may_be_saving for observed in [*diagnosis.culprits, *running_others]),
+        may_skip_save=not (may_be_saving or waits_on_purpose),
         gets_sigterm=any(RowFlag.STOPS_AT_STEP not in observed.row.flags for observed in diagnosis.culprits),
     )
 

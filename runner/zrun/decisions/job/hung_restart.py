@@ -30,7 +30,7 @@ _HANDLER_S: Final = 10.0
 def save_skipped_at(event: Suspected) -> float:
     """Return from when a restart does not wait for a save, or inf if the suspects may yet go on to one."""
     stall = event.stall
-    if event.cleared or not event.outside_save:
+    if event.cleared or not event.may_skip_save:
         return math.inf
     if event.provable:
         return -math.inf
