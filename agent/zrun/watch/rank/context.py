@@ -227,7 +227,8 @@ class RankContext:
         if self.stderr_spool is None:
             _print(message)
             return
-        with contextlib.suppress(OSError), os.fdopen(open_append(self.stderr_spool), "ab") as spool:
+        # `fdopen` has an import, which fails in a `__del__` during Python's teardown.
+        with contextlib.suppress(OSError, ImportError), os.fdopen(open_append(self.stderr_spool), "ab") as spool:
             spool.write(f"{marker}zrun: {message}\n".encode(errors="backslashreplace"))
 
     # Risks to an exact resume
