@@ -332,6 +332,8 @@ class JobRunner(Job):
             case a.SignalRanks(ranks, name, why):
                 self.log.info("signal", ranks=ranks, signal=name, why=why)
                 self.feed(e.Signalled(ranks, time.time()))
+                if self.attempt is not None:  # as for a dump, the main thread writes a byte to its wakeup pipe
+                    self.attempt.reported_heartbeats.sampler.expect_dumps(time.monotonic())
                 self._shim_link.signal(ranks, Signals[f"SIG{name}"])
             case a.AbortCommunicators(ranks, why):
                 self.log.info("abort communicators", why=why)
