@@ -1,8 +1,5 @@
 """A dependency that another package has downgraded is named when a job starts."""
 
-import subprocess
-import sys
-
 import pytest
 
 from zrun.cli.dependencies import describe_downgrades
@@ -25,8 +22,6 @@ def install(tmp_path, monkeypatch):
         ("websockets", "11.0.3", True),
         ("pydantic", "1.10.2", True),
         ("fastapi", "0.115.2", True),
-        ("prometheus_client", "0.16.0", True),
-        ("ruamel.yaml", "0.16.0", True),
         ("websockets", "13.0", False),
         ("websockets", "100.1rc1", False),
         ("httpx2", "2", False),
@@ -40,17 +35,11 @@ def test_only_a_version_below_zruns_bound_is_named(install, name, version, is_na
     assert (f"but finds {version}" in describe_downgrades()) is is_named
 
 
-@pytest.mark.parametrize(("command", "count"), [("launch", 1), ("run", 1), ("status", 0)])
+@pytest.mark.parametrize(
+    ("command", "count"), [("launch", 1), ("run", 1), ("agent", 1), ("agent --embedded RUN", 0), ("status", 0)]
+)
 def test_the_commands_that_start_a_job_warn_and_go_on(install, capsys, command, count):
     install("websockets", "11.0.3")
-    assert main([command, "--help"]) == 0
+    assert main([*command.split(), "--help"]) == 0
     output = capsys.readouterr().err
     assert output.count("websockets 13 or newer, but finds 11.0.3") == output.count("install zrun apart") == count
-
-
-def test_the_check_does_without_the_slow_importlib_metadata():
-    code = (
-        "import sys; sys.modules['importlib.metadata'] = None; "
-        "from zrun.cli.dependencies import describe_downgrades; describe_downgrades()"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True)

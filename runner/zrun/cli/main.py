@@ -22,7 +22,7 @@ from zrun.core.errors import Exit, SpecError, UsageError, ZrunError
 from zrun.core.interpreters import is_installed_apart, own_command, training_folders
 
 _STARTING_COMMANDS: Final = frozenset({"run", "launch", "resume", "agent", "coordinator", "doctor", "drill"})
-"""Only these check zrun's dependencies, since the light commands import hardly any."""
+"""Only these check zrun's dependencies, which takes too long for the light commands."""
 
 
 class LazyCommands(click.Group):
@@ -48,7 +48,8 @@ class LazyCommands(click.Group):
             hint = f"did you mean `zrun {similar_names[0]}`?" if similar_names else "`zrun --help` lists the commands"
             raise UsageError(f"{args[0]!r} is not a command of zrun, a file or a program on the PATH", hint)
         # This comes before the command's imports, which an old dependency may break.
-        if not ctx.resilient_parsing and ALIASES.get(args[0], args[0]) in _STARTING_COMMANDS:
+        is_child_of_launch = args[1:2] == ["--embedded"]  # the launch has checked already
+        if not (ctx.resilient_parsing or is_child_of_launch) and ALIASES.get(args[0], args[0]) in _STARTING_COMMANDS:
             from zrun.cli.dependencies import describe_downgrades
 
             if downgrades := describe_downgrades():
