@@ -309,3 +309,41 @@ def test_tasks_that_join_no_common_group_stay_independent(submit):
     assert sorted(re.findall(r"task (\d) begins", batch.log)) == ["0", "1"]
     assert (len(list(batch.folder.glob("runs/*/"))), batch.job.joined_runs()) == (2, [])
     assert batch.log.count("dashboard: ") == 2
+
+
+SPLIT = """
+import importlib, os, torch
+import zrun
+
+rank = int(os.environ["SLURM_PROCID"])
+with open(f"starts-{rank}", "a") as file:
+    print(torch.randperm(20).tolist(), file=file)
+group = importlib.import_module("torch.distributed")  # as in an installed package, which no scan of the script sees
+group.init_process_group("gloo", rank=rank, world_size=2)
+group.barrier()
+group.destroy_process_group()
+"""
+SAMPLE = """
+import os, torch
+from zrun.worker import Session
+
+with open(f"starts-{os.environ['SLURM_PROCID']}", "a") as file:
+    print(torch.randperm(20).tolist(), file=file)
+"""
+
+
+@pytest.mark.parametrize(
+    ("command", "script", "is_shared"),
+    [
+        ("python {}", SPLIT, True),
+        ("bash -c 'WORLD_SIZE=2 python {}; true'", SAMPLE, True),
+        ("bash -c 'python {}; true'", SAMPLE, False),
+    ],
+    ids=["script", "line-of-a-rank", "independent-line"],
+)
+def test_tasks_share_a_seed_unless_they_are_independent_lines(submit, tmp_path, command, script, is_shared):
+    (file := tmp_path / "draws.py").write_text(script)
+    batch = submit(f"zrun {command.format(file)}", 1, 2).finish()
+
+    assert len(batch.starts(0)) == 1
+    assert (batch.starts(0) == batch.starts(1)) == is_shared

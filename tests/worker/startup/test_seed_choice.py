@@ -23,8 +23,6 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.worker.startup.seed_choice import SeedChoice
 
-DISTRIBUTED = "import torch.distributed as dist"
-
 
 @pytest.fixture(autouse=True)
 def own_environment():
@@ -35,15 +33,14 @@ def own_environment():
 
 @pytest.fixture
 def begin(tmp_path):
-    def begin(job, *, source="", rank=0, world_size=1, own_job="", **settings):
+    def begin(job, *, rank=0, world_size=1, own_job="", **settings):
         (tmp_path / job).mkdir(exist_ok=True)
-        (tmp_path / "train.py").write_text(source)
         os.environ[env.JOB] = job
         os.environ[env.RUN_DIR] = str(tmp_path / job)
         os.environ[env.CHECKPOINT_DIR] = str(tmp_path / "checkpoints")
         context = RankContext(rank, world_size, 1, RankSettings(**{"has_own_seed": True} | settings))
         context.warn = pytest.fail
-        return SeedChoice(context, [str(tmp_path / "train.py")], own_job, is_srun_task="SLURM_STEP_ID" in os.environ)
+        return SeedChoice(context, own_job, is_srun_task="SLURM_STEP_ID" in os.environ)
 
     return begin
 
@@ -134,17 +131,37 @@ def test_a_replay_gets_the_seed_of_its_run(seed):
 
 @pytest.fixture
 def srun():
-    os.environ.update(SLURM_JOB_ID="7", SLURM_STEP_ID="0")
+    os.environ.update(SLURM_JOB_ID="7", SLURM_STEP_ID="0", SLURM_STEP_NUM_TASKS="2")
+    os.environ.pop("WORLD_SIZE", None)
 
 
 @pytest.mark.usefixtures("srun")
-def test_the_tasks_of_a_step_agree_unless_they_train_apart(seed):
-    assert seed("a") != seed("b")
-    first = seed("c", source=DISTRIBUTED)
-    assert seed("d", source=DISTRIBUTED) == first
+def test_the_tasks_of_a_step_agree(seed):
+    first = seed("c")
+    assert seed("d") == first
     os.environ["SLURM_STEP_ID"] = "1"
-    assert seed("e", source=DISTRIBUTED) != first
-    assert seed("c", source=DISTRIBUTED) == first
+    assert seed("e") != first
+    assert seed("c") == first
+
+
+@pytest.mark.usefixtures("srun")
+def test_the_lines_of_a_shell_script_agree_only_as_ranks(seed):
+    assert seed("a", is_shell_line=True) != seed("b", is_shell_line=True)
+    os.environ["WORLD_SIZE"] = "2"
+    assert seed("c", is_shell_line=True) == seed("d", is_shell_line=True)
+
+
+@pytest.mark.usefixtures("srun")
+def test_tasks_agree_if_an_installed_package_imports_zrun_after_their_join(begin, seed):
+    expected = seed("other-task")
+    task = begin("task")
+    assert task.choose(is_for_api=False) != expected
+    begin("joined")
+    task.join()
+    assert task.choose(is_for_api=True) == expected
+
+    os.environ["SLURM_JOB_ID"] = "8"
+    assert seed("joined", own_job="task", world_size=2) == expected
 
 
 @pytest.mark.usefixtures("srun")
@@ -152,25 +169,25 @@ def test_each_training_of_the_tasks_shell_script_gets_another_seed(seed, tmp_pat
     os.environ[env.OUTER_COMMAND_DIR] = str(tmp_path)
     shell = CommandFolder(tmp_path)
     shell.note("launches")
-    first = seed("a", source=DISTRIBUTED)
+    first = seed("a")
     shell.note("withdrawn")  # on another task, that line has only prepared the data
     shell.note("launches")
-    assert seed("b", source=DISTRIBUTED) == first
+    assert seed("b") == first
     shell.note("launches")
-    assert seed("c", source=DISTRIBUTED) != first
+    assert seed("c") != first
 
 
 @pytest.mark.usefixtures("srun")
 @pytest.mark.parametrize("is_for_api", [True, False])
 def test_a_task_keeps_its_seed_in_the_joined_job(begin, seed, tmp_path, is_for_api):
-    task = begin("task", source=DISTRIBUTED)
+    task = begin("task")
     expected = task.choose(is_for_api=is_for_api)
     begin("joined")
     task.join()
     assert start_seed.current() == (expected if is_for_api else None)
 
     os.environ["SLURM_JOB_ID"] = "8"
-    assert seed("joined", is_for_api, source=DISTRIBUTED, own_job="task", world_size=2) == expected
+    assert seed("joined", is_for_api, own_job="task", world_size=2) == expected
 
 
 def restore(set_up):

@@ -6,15 +6,15 @@ The first of these applies:
 2. The seed in the run's directory.
 3. The seed of the checkpoint that the run continues.
 4. 0, if the job sets that.
-5. For srun's tasks, which begin as separate jobs, a seed that follows from their step.
+5. For srun's tasks, which begin as separate jobs, a seed that follows from their step. A line of a shell script gets
+   that only if its WORLD_SIZE makes it a rank among the tasks.
 6. A seed that follows from the job's id.
 """
 
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from zrun.core import env
 from zrun.core.errors import CheckpointError
@@ -24,32 +24,18 @@ from zrun.core.lenient_json import parse_object
 from zrun.core.run_dir import RunFolder
 from zrun.formats.checkpoint import start_seed
 from zrun.watch.rank.context import RankContext
-from zrun.worker.startup.script_imports import read_sources, used_names
 
 if TYPE_CHECKING:
     from zrun.formats.checkpoint.manifest import Manifest
-
-_MAY_FORM_GROUP: Final = (
-    "torch.distributed",
-    "torch.nn.parallel",
-    "accelerate",
-    "deepspeed",
-    "lightning",
-    "pytorch_lightning",
-    "transformers",
-)
-"""Tasks whose script uses none of these are taken for separate trainings, such as the members of an ensemble."""
 
 
 class SeedChoice:
     """`own_job` is the job in which a task of srun has begun, if it has since joined the others in place."""
 
-    def __init__(
-        self, rank: RankContext, arguments: list[str], own_job: str = "", *, is_srun_task: bool = False
-    ) -> None:
+    def __init__(self, rank: RankContext, own_job: str = "", *, is_srun_task: bool = False) -> None:
         self._rank = rank
-        self._arguments = arguments
-        self._is_srun_task = is_srun_task
+        # Read now, because a script may first use zrun's API after its task has joined the others.
+        self._step = Guard("the seed of srun's tasks", rank.warn).call(_name_srun_step, rank) if is_srun_task else ""
         self._has_joined = bool(own_job)
         self._own_seed = start_seed.derive(own_job or env.get(env.JOB))
         self._configured_seed = int(env.get(env.SEED) or rank.settings.seed)
@@ -108,15 +94,14 @@ class SeedChoice:
         return start_seed.read(RunFolder(Path(run_dir)))
 
     def _find_seed(self, *, is_for_api: bool) -> int:
-        guard = Guard("the choice of the run's seed", self._rank.warn)
         if self._may_inherit(is_for_api=is_for_api) and not self._has_joined:
-            with guard:
+            with Guard("the choice of the run's seed", self._rank.warn):
                 if (manifest := next(_continued_checkpoints(self._rank.settings.resume), None)) is not None:
                     return self._seed_of(manifest, is_for_api=is_for_api)
         if self.job_sets_seed:
             return 0
-        if is_for_api and not self._has_joined and (step := guard.call(self._name_srun_step)):
-            return start_seed.derive(step)
+        if is_for_api and self._step:
+            return start_seed.derive(self._step)
         return self._own_seed
 
     def _seed_of(self, manifest: "Manifest", *, is_for_api: bool) -> int:
@@ -134,19 +119,20 @@ class SeedChoice:
         was_line = torch_seed == seed_of_job or (may_be_line and self._rank.settings.is_shell_line)
         return seed_of_job if was_line or not is_for_api else 0
 
-    def _name_srun_step(self) -> str:
-        """Return a text that is equal in all of srun's tasks that may join this one, or "" if there are none."""
-        if self._rank.world_size > 1 or not self._is_srun_task:
-            return ""
-        names = (name for source in read_sources(self._arguments, sys.path) for name in used_names(source))
-        if not any(name.startswith(_MAY_FORM_GROUP) for name in names):
-            return ""
 
-        line = 0
-        if outer_folder := env.get(env.OUTER_COMMAND_DIR):  # each training of a shell script gets another seed
-            shell = CommandFolder(Path(outer_folder))
-            line = len(shell.notes("launches")) - len(shell.notes("withdrawn"))
-        return f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}.{env.get('SLURM_RESTART_COUNT', '0')}.{line}"
+def _name_srun_step(rank: RankContext) -> str:
+    """Return a text that is equal in all of srun's tasks, or "" if this one keeps the seed of its job."""
+    if rank.world_size > 1:
+        return ""
+    # The lines of a shell script may train an ensemble, or each draw samples, and must not become copies of each other.
+    if rank.settings.is_shell_line and env.get("WORLD_SIZE") != env.get("SLURM_STEP_NUM_TASKS"):
+        return ""
+
+    line = 0
+    if outer_folder := env.get(env.OUTER_COMMAND_DIR):  # each training of a shell script gets another seed
+        shell = CommandFolder(Path(outer_folder))
+        line = len(shell.notes("launches")) - len(shell.notes("withdrawn"))
+    return f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}.{env.get('SLURM_RESTART_COUNT', '0')}.{line}"
 
 
 def _continued_checkpoints(resume: str) -> Iterator["Manifest"]:

@@ -54,7 +54,7 @@ def seed_script(rank: RankContext, arguments: list[str], *, is_srun_task: bool =
     own_job = _read_own_job(rank)
     job = own_job or env.get(env.JOB)
     number = 0 if own_job else rank.rank
-    choice = SeedChoice(rank, arguments, own_job, is_srun_task=is_srun_task)
+    choice = SeedChoice(rank, own_job, is_srun_task=is_srun_task)
     if choice.job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
         seeder = _Seeder(rank, number, choice.choose(is_for_api=True), is_for_api=True)
     else:
