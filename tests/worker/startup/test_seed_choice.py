@@ -28,6 +28,7 @@ from zrun.worker.startup.seed_choice import SeedChoice
 def own_environment():
     with patch.dict(os.environ):
         os.environ.pop("SLURM_STEP_ID", None)
+        os.environ.pop("WORLD_SIZE", None)
         yield
 
 
@@ -65,6 +66,14 @@ def save(directory, job, values=None, *, fingerprint=None):
 def test_runs_differ_and_their_ranks_agree(seed):
     assert len({0, seed("a"), seed("b")}) == 3
     assert seed("a", rank=1, world_size=2) == seed("a")
+
+
+def test_ranks_that_are_separate_jobs_agree(seed):
+    own_seeds = seed("a"), seed("b")
+    os.environ["WORLD_SIZE"] = "2"
+    assert seed("a", world_size=2) == own_seeds[0]
+    assert seed("b", is_for_api=False) == own_seeds[1]
+    assert seed("c") == seed("d") == 0
 
 
 def test_the_jobs_seed_and_that_of_an_earlier_release_stay(seed):
@@ -132,7 +141,6 @@ def test_a_replay_gets_the_seed_of_its_run(seed):
 @pytest.fixture
 def srun():
     os.environ.update(SLURM_JOB_ID="7", SLURM_STEP_ID="0", SLURM_STEP_NUM_TASKS="2")
-    os.environ.pop("WORLD_SIZE", None)
 
 
 @pytest.mark.usefixtures("srun")

@@ -8,7 +8,8 @@ The first of these applies:
 4. 0, if the job sets that.
 5. For srun's tasks, which begin as separate jobs, a seed that follows from their step. A line of a shell script gets
    that only if its WORLD_SIZE makes it a rank among the tasks.
-6. A seed that follows from the job's id.
+6. 0, if the other ranks are separate jobs, with which this one has nothing else in common.
+7. A seed that follows from the job's id.
 """
 
 from collections.abc import Iterator
@@ -36,6 +37,7 @@ class SeedChoice:
         self._rank = rank
         # Read now, because a script may first use zrun's API after its task has joined the others.
         self._step = Guard("the seed of srun's tasks", rank.warn).call(_name_srun_step, rank) if is_srun_task else ""
+        self._has_outside_ranks = rank.world_size == 1 and env.get("WORLD_SIZE") not in {"", "1"}
         self._has_joined = bool(own_job)
         self._own_seed = start_seed.derive(own_job or env.get(env.JOB))
         self._configured_seed = int(env.get(env.SEED) or rank.settings.seed)
@@ -102,6 +104,8 @@ class SeedChoice:
             return 0
         if is_for_api and self._step:
             return start_seed.derive(self._step)
+        if is_for_api and self._has_outside_ranks and not self._rank.settings.is_shell_line:
+            return 0
         return self._own_seed
 
     def _seed_of(self, manifest: "Manifest", *, is_for_api: bool) -> int:
