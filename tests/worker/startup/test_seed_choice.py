@@ -131,6 +131,10 @@ def test_a_checkpoint_of_0_10_gives_the_seed_that_its_run_had(seed, tmp_path, to
     assert seed("new", resume=str(folder), is_shell_line=is_shell_line) == expected
 
 
+def test_a_checkpoint_that_only_the_script_makes_readable_gives_the_seed_of_0_10(seed, tmp_path):
+    assert seed("new", resume=str(tmp_path / "not-mounted-yet")) == 0
+
+
 def test_a_replay_gets_the_seed_of_its_run(seed):
     own_seed = seed("a")
     for stored, expected in ((None, own_seed), (5, 5)):

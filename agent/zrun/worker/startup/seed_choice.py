@@ -4,7 +4,7 @@ The first of these applies:
 
 1. The job's `seed`, unless that is 0.
 2. The seed in the run's directory.
-3. The seed of the checkpoint that the run continues.
+3. The seed of the checkpoint that the run continues, or 0 if only the script can make that readable.
 4. 0, if the job sets that.
 5. For srun's tasks, which begin as separate jobs, a seed that follows from their step. A line of a shell script gets
    that only if its WORLD_SIZE makes it a rank among the tasks.
@@ -100,6 +100,8 @@ class SeedChoice:
             with Guard("the choice of the run's seed", self._rank.warn):
                 if (manifest := next(_continued_checkpoints(self._rank.settings.resume), None)) is not None:
                     return self._seed_of(manifest, is_for_api=is_for_api)
+                if is_for_api and self._starts_from_unreadable():
+                    return 0  # right up to 0.10.0, whose checkpoints have no seed for a Session to check
         if self.job_sets_seed:
             return 0
         if is_for_api and self._step:
@@ -107,6 +109,12 @@ class SeedChoice:
         if is_for_api and self._has_outside_ranks and not self._rank.settings.is_shell_line:
             return 0
         return self._own_seed
+
+    def _starts_from_unreadable(self) -> bool:
+        resume = self._rank.settings.resume
+        if self._rank.attempt > 1 or resume in {"auto", "never"}:
+            return False
+        return next(_read_manifests(resume), None) is None
 
     def _seed_of(self, manifest: "Manifest", *, is_for_api: bool) -> int:
         """Return the start seed of a checkpoint's run. Up to 0.10.0, that has to be inferred."""
@@ -143,18 +151,19 @@ def _continued_checkpoints(resume: str) -> Iterator["Manifest"]:
     """Yield the run's own checkpoints, and then those from which it starts, each newest first.
 
     A place that cannot be read is passed over, since the script may have yet to mount it, or to set its credentials.
-    A Session checks the seed when it restores a state.
+    A Session checks the seed when it restores a state. An imported checkpoint has no seed, and is left out.
     """
     if resume == "never":
         return
     if directory := env.get(env.CHECKPOINT_DIR):
-        yield from (manifest for manifest in _read_manifests(directory) if manifest.job == env.get(env.JOB))
+        own = (manifest for manifest in _read_manifests(directory) if manifest.job == env.get(env.JOB))
+        yield from (manifest for manifest in own if "seed" in manifest.fingerprint)
     if resume != "auto":
-        yield from _read_manifests(resume)
+        yield from (manifest for manifest in _read_manifests(resume) if "seed" in manifest.fingerprint)
 
 
 def _read_manifests(location: str) -> Iterator["Manifest"]:
-    """Read a checkpoint, or a folder of them. An imported checkpoint has no seed, and is left out."""
+    """Read a checkpoint, or a folder of them."""
     # Only now: most ranks never get here, and all should start quickly.
     from zrun.core.storage.factory import get_storage
     from zrun.core.storage.path import parse_location
@@ -175,5 +184,4 @@ def _read_manifests(location: str) -> Iterator["Manifest"]:
             manifest = read_outline(folder, tensors=False)  # a listing lacks the values, which have the seed
         except unreadable:
             continue
-        if "seed" in manifest.fingerprint:
-            yield manifest
+        yield manifest
