@@ -202,6 +202,19 @@ def test_a_task_keeps_its_seed_in_the_joined_job(begin, seed, tmp_path, is_for_a
     assert seed("joined", is_for_api, own_job="task", world_size=2) == expected
 
 
+@pytest.mark.usefixtures("srun")
+@pytest.mark.parametrize("is_shell_line", [False, True])
+def test_a_task_that_trains_alone_is_told_if_the_others_have_its_seed(seed, is_shell_line):
+    chosen = seed("a", is_shell_line=is_shell_line)
+    context, said = RankContext(0, 1, 1, RankSettings(has_own_seed=True)), []
+    context.say = said.append
+    torch.manual_seed(chosen)
+    context.part(SetUpSeeds).record("torch", chosen)
+
+    RunSeed(context).mention_default(None)
+    assert ["other tasks have it too" in line for line in said] == [not is_shell_line]
+
+
 def restore(set_up):
     """Run a script's `set_up` on zrun's seeds, and then have its Session find a state with the start seed 5."""
     context = RankContext(0, 1, 1, RankSettings(has_own_seed=True))

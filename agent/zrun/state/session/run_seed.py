@@ -83,10 +83,11 @@ class RunSeed:
             return
         set_up = context.part(SetUpSeeds)
         if set_up.seeds.get("torch") == start_seed.current() and set_up.has_torch_seed(torch.default_generator):
-            context.say(
-                f"the script has not seeded torch, so this run has seed {self.value}; "
-                f"`--set seed={self.value}` gives another run the same random numbers"
-            )
+            advice = f"`--set seed={self.value}` gives another run the same random numbers"
+            has_seed_of_job = start_seed.current() == start_seed.derive(env.get(env.JOB))
+            if context.world_size == 1 and env.is_one_of_several_tasks() and not has_seed_of_job:
+                advice = "srun's other tasks have it too; for independent runs, give each its own `--set seed=N`"
+            context.say(f"the script has not seeded torch, so this run has seed {self.value}; {advice}")
 
     def loop_ended(self) -> None:
         """Keep a later Session of this process from taking the seed of this one's last step for the script's."""
