@@ -184,6 +184,21 @@ def test_symbolic_links_come_back(restart, destroy):
     assert outcome.describe_rest() == []
 
 
+@pytest.mark.parametrize("is_deleted_later", [False, True])
+def test_all_files_of_a_renamed_folder_come_back(restart, is_deleted_later):
+    Path("out/best.pt").symlink_to("model.pt")
+    before = (read_links(), read_output())
+    second = restart()
+    Path("out").rename("out.old")
+    Path("out").mkdir()
+    RESULTS.write_text("untrained")
+    if is_deleted_later:
+        shutil.rmtree("out.old")
+    outcome = undo(second)
+    assert (read_links(), read_output()) == before
+    assert outcome.describe_rest() == []
+
+
 def test_a_link_that_someone_else_has_made_since_stays(restart):
     Path("out/best.pt").symlink_to("model.pt")
     second = restart()

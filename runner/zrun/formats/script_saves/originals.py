@@ -194,10 +194,11 @@ class Originals:
 
     def _find_node(self, path: Path) -> str:
         """Return the `node` of an Original. The same path on the disks of two nodes stands for two files."""
-        device = path.parent.stat().st_dev
+        folder = next(filter(Path.exists, path.parents))  # the rename of a folder creates the parents too
+        device = folder.stat().st_dev
         if device not in self._node_by_device:
             # Whoever sees this store also sees the rest of its file system.
-            is_shared = device == self.run_dir.stat().st_dev or file_system.is_network(path.parent)
+            is_shared = device == self.run_dir.stat().st_dev or file_system.is_network(folder)
             self._node_by_device[device] = "" if is_shared else self.writes.node_dir.name
         return self._node_by_device[device]
 
