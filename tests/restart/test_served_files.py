@@ -304,6 +304,55 @@ def test_a_file_that_is_not_compared_may_have_been_edited_too(job):
     job.stops("prompt.md has changed too", has_begun=True)
 
 
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [
+        ("../conf/settings.yaml", "open('../conf/settings.yaml').read()"),
+        ("settings.yaml", "steps.append(1); open('settings.yaml').read()"),
+        ("robot.xml", "pass"),
+    ],
+    ids=["outside", "after-the-set-up", "named-for-native-code"],
+)
+def test_so_may_a_text_file_that_is_no_input(job, name, line):
+    job.command = ["train.py", "--robot=robot.xml"]
+    write(name)
+    write("train.py", f"{line}\n{SCRIPT}")
+    job.prints("1 1")
+    edit("model.py")
+    job.prints("1 1")
+    edit(name)
+    job.stops(f"{Path(name).name} has changed too")
+
+
+def test_the_files_of_a_checkpoint_elsewhere_are_no_such_edit(job):
+    write("../out/epoch.txt")
+    write("../out/last.pt", "\0RATE = 1")
+    write(
+        "train.py",
+        "import os\nfor name in os.listdir('../out'): open(f'../out/{name}').read()\nsteps.append(1)\n"
+        f"for name in ('epoch.txt', 'state.json'): open(f'../out/{{name}}', 'w').write('1')\n{SCRIPT}",
+    )
+    job.prints("1 1")
+    edit("model.py", "../out/last.pt")
+    job.prints("1 1")
+    job.prints("1 1")
+
+
+def test_workers_add_only_their_first_samples_to_the_record(job):
+    for number in range(200):
+        write(f"../data/{number}.txt")
+    write(
+        "train.py",
+        "import os\nsteps.append(1)\nfor first in (0, 100):\n"
+        "    if not os.fork():\n"
+        "        for number in range(first, first + 100): open(f'../data/{number}.txt').close()\n"
+        "        os._exit(0)\n"
+        "    os.wait()\n",
+    )
+    job.prints()
+    assert sum("/data/" in entry.get("file", "") for entry in record.read_all(job.run_dir)) == 64
+
+
 def test_so_may_settings_that_the_job_writes_back(job):
     write("settings.yaml")
     write("train.py", f"text = open('settings.yaml').read()\nopen('settings.yaml', 'w').write(text)\n{SCRIPT}")

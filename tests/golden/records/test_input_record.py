@@ -36,6 +36,7 @@ def test_the_record_names_what_was_read_and_written(tmp_path):
     [
         ({"event": "offered", "place": 0}, ""),
         ({"event": "used", "file": "FILE"}, "loads model.py by its path"),
+        ({"event": "opened", "file": "FILE.xml"}, "model.py.xml has changed too"),
         ({"event": "ran", "program": "make"}, "starts make"),
     ],
 )
@@ -51,6 +52,7 @@ def test_it_names_the_copy_of_a_module_and_what_keeps_that_from_running(tmp_path
     (tmp_path / "node-a/inputs.jsonl").write_text("".join(lines).replace("FILE", str(file)))
     (tmp_path / "modules-1" / digest).write_text("a = 1\n")
     file.write_text("a = 2\n")
+    (tmp_path / "model.py.xml").write_text("<a/>")
 
     stored = record.read_all(tmp_path)
     changes = find_changes(stored, 1, "node-a", 0)

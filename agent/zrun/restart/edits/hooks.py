@@ -328,6 +328,8 @@ class Edits:
         for file in named[1:]:
             if file.endswith(ARGUMENT_SUFFIXES):
                 recorder.note_read(file)
+            elif recorder.admit_opened(file):  # native code may read it
+                recorder.note_opened(file)
         rank.join_listeners.insert(0, lambda: recorder.move_to(self._locate()))
 
         if env.of_rank("LOCAL_RANK", "0") == "0":

@@ -125,6 +125,8 @@ class Listener:
                 return
         if self.reads_settings and is_set_up and self._check_settings(name):
             self.recorder.note_read(name)
+        if self.recorder.admit_opened(file := absolute(name)) and self._uses_content(file):
+            self.recorder.note_opened(file)
 
         if name.endswith(".py") and is_set_up:
             self._on_use(absolute(name))
@@ -145,6 +147,11 @@ class Listener:
                 if Path(file).stat().st_ctime > self.launched.launched_at and not self.recorder.has_written(file):
                     self._refuse(list(self._texts), f"{Path(file).name} has changed too")
         return False
+
+    def _uses_content(self, file: str) -> bool:
+        if callers.find_opener() in _COPIERS | callers.IMPORTERS or callers.find_caller().startswith("zrun."):
+            return False
+        return not (self.recorder.selection.is_document(file) and callers.is_library())
 
     def _on_use(self, file: str) -> None:
         if file in self._texts:

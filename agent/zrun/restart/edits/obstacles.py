@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -11,9 +12,11 @@ from zrun.core.storage import reads
 from zrun.restart.edits import copies, record
 from zrun.restart.edits.comparison import InputChanges
 from zrun.restart.edits.record import Entry
+from zrun.restart.edits.versions import ROW_SUFFIXES
 
 _AGREE_WITHIN_S: Final = 120.0
 _POLL_S: Final = 0.2
+_SAMPLE_BYTES: Final = 1 << 16
 
 
 class NotServableError(Exception):
@@ -33,6 +36,7 @@ def choose_digests(changes: InputChanges, entries: Sequence[Entry], requested: i
         is_rewritten = entry["event"] == record.READ and not entry["is_new"] and entry["file"] in changes.written
         if is_rewritten and os.path.lexists(entry["file"]):
             raise NotServableError(f"zrun cannot tell that of {Path(entry['file']).name}, which the job rewrites")
+    _check_opened_files([entry for entry in entries if entry["requested"] == requested], changes)
 
     digests = {}
     for file in changes.edited:
@@ -41,6 +45,22 @@ def choose_digests(changes: InputChanges, entries: Sequence[Entry], requested: i
             raise NotServableError(f"the nodes have run different versions of {Path(file).name}")
         digests[file] = next(iter(versions)).digest
     return digests
+
+
+def _check_opened_files(entries: Sequence[Entry], changes: InputChanges) -> None:
+    """A change of a text file that is no input stops no restart alone, but may belong to the edit of the modules."""
+    launched_at = min((entry["at"] for entry in entries if entry["event"] == record.STARTED), default=0.0)
+    opened = {entry["file"] for entry in entries if entry["event"] == record.OPENED}
+    for file in sorted(opened - changes.written - changes.expected.keys()):
+        with suppress(*reads.ABSENT):
+            if not file.endswith(ROW_SUFFIXES) and Path(file).stat().st_ctime > launched_at and _is_text(file):
+                raise NotServableError(f"{Path(file).name} has changed too")
+
+
+def _is_text(file: str) -> bool:
+    """A binary file may be a checkpoint, which native code writes out of zrun's sight."""
+    with Path(file).open("rb") as stream:
+        return b"\0" not in stream.read(_SAMPLE_BYTES)
 
 
 def describe_use(file: str) -> str:

@@ -9,6 +9,7 @@ requested. A `zrun restart` that runs the launched code keeps the earlier number
     offered   the node at `place` can run the launched code, and waits to hear that of the others
     read      a process has read `file`, which had this `size`, `digest` and `tree`. `place` is its node's rank, and
               `is_new` says that the file has been made since the job began. `module` is the name of a plain import.
+    opened    a process has opened `file`, which is no input and was still as at the launch
     used      the job has read, copied or loaded the module `file` by its path
     ran       the job has started a `program` that may import its modules
     written   the job has written, replaced or deleted `file`
@@ -28,6 +29,7 @@ NAME: Final = "inputs.jsonl"
 STARTED: Final = "started"
 OFFERED: Final = "offered"
 READ: Final = "read"
+OPENED: Final = "opened"
 USED: Final = "used"
 RAN: Final = "ran"
 WRITTEN: Final = "written"

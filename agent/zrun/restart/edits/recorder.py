@@ -62,6 +62,9 @@ class InputRecorder:
         self._seen: set[str] = set()
         """The inputs that this process has dealt with."""
         self._settings = FirstFiles()
+        self._first_opened = FirstFiles()
+        self._opened: set[str] = set()
+        """The files that are no inputs, but whose change would keep a restart from serving modules."""
         self._originals: dict[str, str] = {}
         """The source of each copy that the process has made."""
         self._unread_counts = {False: 0, True: 0}
@@ -72,6 +75,8 @@ class InputRecorder:
         # What is known of the record, which the node's other processes extend too
         self._offset = 0
         self._job_began_at = math.inf
+        self._launched_at = math.inf
+        self._recorded_opens = FirstFiles()
         self._inputs: set[str] = set()
         self._folders: set[str] = set()
         """The folders above the inputs."""
@@ -92,6 +97,12 @@ class InputRecorder:
         for entry in entries:
             if entry["event"] == record.STARTED:
                 self._job_began_at = min(self._job_began_at, entry["at"])
+                if entry["requested"] == self.origin.requested:
+                    self._launched_at = min(self._launched_at, entry["at"])
+            elif entry["event"] == record.OPENED and entry["requested"] == self.origin.requested:
+                self._opened.add(entry["file"])
+                self._first_opened.admit(entry["file"])
+                self._recorded_opens.admit(entry["file"])
             elif entry["event"] == record.WRITTEN:
                 self._written.add(entry["file"])
             elif entry["event"] == record.READ:
@@ -148,6 +159,19 @@ class InputRecorder:
     def note_read(self, name: str) -> None:
         """Call when the set-up opens a file in order to use its content."""
         self._note_input(absolute(name), is_module=False)
+
+    def admit_opened(self, file: str) -> bool:
+        """Return whether to call `note_opened`. This is cheap, because a loader's worker opens each of its samples."""
+        return self.selection.may_be_users(file) and self._first_opened.admit(file) and file not in self._seen
+
+    def note_opened(self, file: str) -> None:
+        """Call when the job uses a file that is no input, such as settings that it reads after its set-up."""
+        with self._lock, suppress(OSError):
+            status = os.stat(file)  # noqa: PTH116
+            self._catch_up()
+            is_as_launched = stat.S_ISREG(status.st_mode) and status.st_ctime <= self._launched_at
+            if is_as_launched and self._recorded_opens.admit(file):
+                self.add(record.OPENED, file=file)
 
     def note_copied(self, source: str, target: str) -> None:
         """A file that is merely copied is no input. It becomes one if the job uses the copy."""
@@ -212,10 +236,10 @@ class InputRecorder:
     def note_written(self, name: str, *, is_set_up: bool) -> None:
         """Call before the process opens a file for writing, or renames another one to it."""
         file = absolute(name)
-        if file in self._written or not self.selection.may_be_input(file):
+        if file in self._written or not (file in self._opened or self.selection.may_be_input(file)):
             return
         with self._lock:
-            if file not in self._inputs:
+            if file not in self._inputs and file not in self._opened:
                 # Another process may have read the file, or may do so in its set-up.
                 exists = os.path.lexists(file)
                 if not (exists or is_set_up or file.endswith(".py")):

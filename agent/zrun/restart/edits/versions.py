@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-_ROW_SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".log", ".out")
+ROW_SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".log", ".out")
 """The formats of tables and logs. `.txt` is none, since a new row there looks like a new sentence of a prompt."""
 
 
@@ -33,7 +33,7 @@ def is_edited(file: str, version: InputVersion, load_copy: Callable[[str], bytes
     is_module = file.endswith(".py")
     with Path(file).open("rb") as stream:
         content = stream.read(-1 if is_module else version.size + 1)
-    if file.endswith(_ROW_SUFFIXES):
+    if file.endswith(ROW_SUFFIXES):
         content = content[: version.size]  # new rows are no edit
     if digest_of(content) == version.digest:
         return False
