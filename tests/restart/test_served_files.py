@@ -208,6 +208,7 @@ USES = {
     "logged": "open('model.py').read()",
     "copied": "import shutil; shutil.copy('model.py', '../backup.py')",
     "compiler-cache": "try: open('__pycache__/model.f-1.nbi')\nexcept OSError: pass",
+    "moved-cache": "import model\ntry: open('../numba/project_1f/model.f-1.nbi')\nexcept OSError: pass",
     "preloaded": "import multiprocessing as m, sys; m.set_forkserver_preload(['model'])\n"
     "worker = m.get_context('forkserver').Process(target=int); worker.start(); worker.join()",
     "python": "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import model'])",

@@ -133,6 +133,9 @@ class Listener:
         elif "__pycache__/" in name and (path := Path(absolute(name))).parent.name == "__pycache__":
             # A compiler such as Numba keeps a module's machine code there, and takes it for that of the file.
             self._on_use(str(path.parent.with_name(f"{path.name.partition('.')[0]}.py")))
+        elif name.endswith(".nbi"):  # Numba's index in NUMBA_CACHE_DIR, which names only the module's stem
+            for module in self.recorder.list_inputs(f"{Path(name).name.partition('.')[0]}.py"):
+                self._on_use(module)
 
     def _check_settings(self, name: str) -> bool:
         """Return whether the file that is being opened may be a settings file."""

@@ -150,6 +150,11 @@ class InputRecorder:
                 self._recorded_uses.add(file)
                 self.add(record.USED, file=file)
 
+    def list_inputs(self, name: str) -> list[str]:
+        """Return the inputs whose path ends in this file name."""
+        with self._lock:
+            return [file for file in self._inputs if file.endswith(f"/{name}")]
+
     def note_program(self, program: str) -> None:
         """Call when the job starts a program that may import its modules."""
         if not self._has_run_program:
