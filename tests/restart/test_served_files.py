@@ -354,6 +354,16 @@ def test_workers_add_only_their_first_samples_to_the_record(job):
     assert sum("/data/" in entry.get("file", "") for entry in record.read_all(job.run_dir)) == 64
 
 
+def test_so_may_a_package_that_was_installed_again(job):
+    write("../site-packages/tool.py")
+    write("train.py", f"import sys; sys.path.append('../site-packages')\nimport tool\n{SCRIPT}")
+    job.prints("1 1")
+    move_launch_back(job, "../site-packages/tool.py")
+    job.prints("1 1")
+    edit("train.py")
+    job.stops("tool.py has been installed since", has_begun=True)
+
+
 def test_so_may_settings_that_the_job_writes_back(job):
     write("settings.yaml")
     write("train.py", f"text = open('settings.yaml').read()\nopen('settings.yaml', 'w').write(text)\n{SCRIPT}")

@@ -72,6 +72,15 @@ class LaunchedCode:
             return ""
         return f"{file} was edited while the job ran, and the restart is the first to import it"
 
+    def is_reinstalled(self, file: str) -> bool:
+        """Whether an installed module is newer than the served ones, as after `git pull && pip install .`."""
+        if not self.texts or self.is_new_node or "-packages/" not in file:
+            return False
+        try:
+            return self.launched_at < os.stat(file).st_mtime  # noqa: PTH116
+        except OSError:  # code may name a file that does not exist
+            return False
+
     def end_job(self, what: str) -> NoReturn:
         """Works in any process of the rank. It raises nothing, since the script could catch that and go on."""
         try:

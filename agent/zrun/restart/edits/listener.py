@@ -101,6 +101,8 @@ class Listener:
     def _on_module(self, file: str, code: CodeType | None) -> None:
         selection = self.recorder.selection
         if file not in self._texts and not selection.may_be_input(file):
+            if self.launched is not None and self._is_set_up() and self.launched.is_reinstalled(file):
+                self._refuse(list(self._texts), f"{file} has been installed since")
             self.recorder.note_executed(file, "")  # it may be a copy of an input
             return
         name = "" if code is None else callers.name_plain_import()
