@@ -364,6 +364,19 @@ def test_so_may_a_package_that_was_installed_again(job):
     job.stops("tool.py has been installed since", has_begun=True)
 
 
+@pytest.mark.parametrize("name", ["local.yaml", ".env"])
+def test_so_may_new_settings_that_override_the_others(job, name):
+    write("settings.yaml")
+    names = ("settings.yaml", name)
+    write("train.py", f"import os\nfor name in filter(os.path.exists, {names}): open(name).read()\n{SCRIPT}")
+    job.prints("1 1")
+    edit("train.py")
+    write("settings.yaml")
+    job.prints("1 1")
+    write(name)
+    job.stops(f"{name} has changed too", has_begun=True)
+
+
 def test_so_may_settings_that_the_job_writes_back(job):
     write("settings.yaml")
     write("train.py", f"text = open('settings.yaml').read()\nopen('settings.yaml', 'w').write(text)\n{SCRIPT}")

@@ -24,7 +24,7 @@ from zrun.restart.edits.listener import Listener
 from zrun.restart.edits.obstacles import NotServableError
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
-from zrun.restart.edits.selection import InputSelection, absolute
+from zrun.restart.edits.selection import SETTINGS_SUFFIXES, InputSelection, absolute
 from zrun.restart.edits.serving import ServedFiles
 from zrun.watch.script_hooks import script_hooks_of
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _FEATURE: Final = "edited-files"
 _COPYING: Final = "module-copies"
 _NAMES_OF_SCRIPT: Final = ("__main__", "__mp_main__")
-ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
+ARGUMENT_SUFFIXES: Final = (".py", *SETTINGS_SUFFIXES)
 """Such a file on the command line is an input, whether or not Python opens it."""
 
 

@@ -12,7 +12,7 @@ from zrun.core.strings.formatting import format_list
 from zrun.restart.edits import callers, obstacles
 from zrun.restart.edits.late_edits import LaunchedCode
 from zrun.restart.edits.recorder import InputRecorder
-from zrun.restart.edits.selection import absolute
+from zrun.restart.edits.selection import SETTINGS_SUFFIXES, absolute
 from zrun.restart.edits.serving import ServedFiles
 from zrun.watch.process import own_modules
 
@@ -144,14 +144,21 @@ class Listener:
         if callers.find_opener() in _COPIERS | callers.IMPORTERS:
             return False
         file = absolute(name)
-        if not (self.recorder.selection.is_document(file) and callers.is_library()):
-            return True
         # It is probably a model card, but may be a prompt that was edited together with the modules.
-        if self.launched is not None and self._texts and self.recorder.selection.may_be_input(file):
-            with suppress(OSError):
-                if Path(file).stat().st_ctime > self.launched.launched_at and not self.recorder.has_written(file):
-                    self._refuse(list(self._texts), f"{Path(file).name} has changed too")
-        return False
+        is_of_library = self.recorder.selection.is_document(file) and callers.is_library()
+        # Other formats, such as JSON, may be parts of a checkpoint.
+        if is_of_library or file.endswith((*SETTINGS_SUFFIXES, "/.env")):
+            self._check_unchanged(file)
+        return not is_of_library
+
+    def _check_unchanged(self, file: str) -> None:
+        """The file may be new, or may have been edited after the comparison."""
+        if self.launched is None or not self._texts or not self.recorder.selection.may_be_input(file):
+            return
+        since = self.launched.restarted_at if self.recorder.is_input(file) else self.launched.launched_at
+        with suppress(OSError):
+            if Path(file).stat().st_ctime > since and not self.recorder.has_written(file):
+                self._refuse(list(self._texts), f"{Path(file).name} has changed too")
 
     def _uses_content(self, file: str) -> bool:
         if callers.find_opener() in _COPIERS | callers.IMPORTERS or callers.find_caller().startswith("zrun."):

@@ -150,6 +150,9 @@ class InputRecorder:
                 self._recorded_uses.add(file)
                 self.add(record.USED, file=file)
 
+    def is_input(self, file: str) -> bool:
+        return file in self._inputs
+
     def list_inputs(self, name: str) -> list[str]:
         """Return the inputs whose path ends in this file name."""
         with self._lock:

@@ -10,6 +10,7 @@ from zrun.core import env
 from zrun.restart.script_saves.file_events import is_cache
 from zrun.watch.process import own_modules
 
+SETTINGS_SUFFIXES: Final = (".yaml", ".yml", ".toml", ".gin")
 _DOCUMENT_SUFFIXES: Final = (".md", ".markdown", ".rst", ".adoc")
 _DOCUMENT_NAMES: Final = ("README", "LICENSE", "CHANGELOG")
 _ASSIGNMENT: Final = re.compile(rb"^(export +)?[A-Z_][A-Z0-9_]* *=", re.MULTILINE)
