@@ -35,7 +35,6 @@ PARTS_OF = {
     "ZrunCallback": "trainer-callback lightning-callback batch-seeding",
     "--capture-loop": "loop-capture loop-passes log-flushing",
     "checkpoint.memory_overlap": "snapshot-overlap",
-    "module-copies": "served-files",
     "loader-signals": "fork-server-signals shm-manager-signals",
     "resume-seeds": "resume-seeds-python resume-seeds-numpy resume-seeds-loaders",
     "zrun drill": "drill",

@@ -1,7 +1,4 @@
-"""Which changes of files stop an automatic restart. The attempts run in this process, under the real hooks.
-
-No module is copied here. test_served_files.py has the restarts that run such copies.
-"""
+"""Which changes of files stop an automatic restart. The attempts run in this process, under the real hooks."""
 
 import errno
 import fileinput
@@ -83,7 +80,7 @@ def job(tmp_path, monkeypatch, install):
     monkeypatch.setattr(reads, "PAUSE_S", 0)
     monkeypatch.setattr(hooks._steps, "rank", None)
     make("train.py", "model.py", "settings.yaml")
-    install(RankContext(0, 1, 1, RankSettings(disable_hooks=["module-copies"])), "edited-files")
+    install(RankContext(0, 1, 1, RankSettings()), "edited-files")
     yield Job(tmp_path, monkeypatch)
     hooks._listeners.clear()
 

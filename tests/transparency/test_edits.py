@@ -1,8 +1,7 @@
 """Edits a script while it trains, and then has it meet a fault, under torchrun and under zrun.
 
-It continues the table of test_after_fault.py. After an edit for the next experiment, zrun must train the launched code,
-or without copies leave the files that plain torchrun leaves. After a harmless edit, it must finish as
-`torchrun --max-restarts` does.
+It continues the table of test_after_fault.py. After an edit for the next experiment, zrun must leave the files that
+plain torchrun leaves. After a harmless edit, it must finish as `torchrun --max-restarts` does.
 """
 
 import re
@@ -78,8 +77,7 @@ def read_folder(side, name):
 def train(side, case):
     """Return the status, and the output of both experiments at the time of the last fault."""
     restarts = 0 if case.evidence else len(case.faults)
-    options = f"{case.options} --set disable_hooks=module-copies" if case.evidence else case.options
-    launcher = f"zrun {options}" if side.has_zrun else f"torchrun --max-restarts {restarts}"
+    launcher = f"zrun {case.options}" if side.has_zrun else f"torchrun --max-restarts {restarts}"
     variables = f"OMP_NUM_THREADS=1 FAULT_STEPS='{' '.join(map(str, case.faults))}'"
     side.start(f"{variables} {launcher} --standalone --local-addr 127.0.0.1 edited.py {case.arguments}")
     for number in range(len(case.faults) - 1):
@@ -124,20 +122,3 @@ def test_a_restart_does_not_take_the_next_experiment(sides, case):
         assert status == 0, errors.decode()
         assert re.search(r"resumed at step 1\d", errors.decode()), errors.decode()
         assert torch.load(zrun.folder / "out-a/model.pt")["weight"] > 0
-
-
-@pytest.mark.long
-@pytest.mark.cold
-@pytest.mark.extended
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("loop", ["trainer", "lightning"])
-def test_a_restart_trains_the_launched_code(sides, loop):
-    _, zrun = sides
-    status, _ = train(zrun, Case(loop, loop, (TARGET, FOLDER)))
-    console = zrun.stream("stderr").decode()
-    assert status == 0, console
-    assert console.count("edited.py as launched") == 1, console
-    assert "resumed at step" in console
-    assert "code-changed" not in console
-    assert torch.load(zrun.folder / "out-a/model.pt")["weight"] > 0
-    assert not (zrun.folder / "out-b").exists()

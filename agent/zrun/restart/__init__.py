@@ -49,7 +49,6 @@ def install(rank: "RankContext") -> None:
     script.start_callbacks.append(partial(sources.watch, rank))
     script.start_callbacks.append(named_files.watch)
     script.start_callbacks.append(edits_of(rank).begin)  # last, since the others read files too
-    script.start_callbacks.append(edits_of(rank).note_loaded_modules)
     script.workers_have_stepped = hooks.workers_have_stepped
     script.replace_error = hooks.refusal  # for a restarted script that declines to train
     script.error_callbacks.append(room.make_room)  # frees zrun's disk space if the script has run out of it

@@ -10,7 +10,7 @@ import json
 import os
 import sys
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -55,19 +55,10 @@ class Sources:
     or lie below the working directory. A hook in restart/sources.py reports each file that the script opens.
 
     `marks_new_files` is set only on rank 0. The others give result flags only to files that exist already, because each
-    rank may create many files of its own, such as shards. `served` has the digests of the launched texts that this
-    attempt runs in place of their files.
+    rank may create many files of its own, such as shards.
     """
 
-    def __init__(
-        self,
-        record: Path,
-        named: Iterable[str] = (),
-        *,
-        marks_new_files: bool = False,
-        served: Mapping[str, str] | None = None,
-    ) -> None:
-        self._served = served or {}
+    def __init__(self, record: Path, named: Iterable[str] = (), *, marks_new_files: bool = False) -> None:
         self._record = record
         self._marks_new_files = marks_new_files
         self._run = RunFolder(record.parents[1])  # the record is RUN/audit/sources-RANK.json
@@ -100,16 +91,12 @@ class Sources:
     def detect_edited_files(self) -> list[str]:
         """Return the files that differ from the previous attempt's record, and keep their new digests for this one."""
         previous = sources.read(self._record)
-        self._digests = self._hash(previous)  # the same files, as they are now
+        self._digests = sources.hash_files(previous)  # the same files, as they are now
         return [
             file
             for file in sources.find_edited_files(previous, self._digests)
             if not self._run.result_flag(file).exists()
         ]
-
-    def _hash(self, files: Iterable[str]) -> dict[str, str]:
-        digests = sources.hash_files(files)
-        return {file: self._served.get(os.path.normpath(file), digest) for file, digest in digests.items()}
 
     def note_file_read(self, name: str) -> None:
         """Record a file that the script reads before its first step, if it looks like settings."""
@@ -173,7 +160,7 @@ class Sources:
     def add(self, files: Iterable[str]) -> None:
         """Add the digests of those files that are new to the record, and write it."""
         with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
-            self._digests |= self._hash(file for file in files if file not in self._digests)
+            self._digests |= sources.hash_files(file for file in files if file not in self._digests)
             self._storage.post(partial(_replace, self._record, json.dumps(stamp(self._digests))))
 
     def poll(self, _at_boundary: bool) -> None:

@@ -36,9 +36,8 @@ def watch(rank: RankContext, arguments: Sequence[str]) -> None:
     if not env.get(env.RUN_DIR) or rank.heartbeat is None:
         return
     named_files = edit_hooks.list_named_files(arguments)
-    served = edit_hooks.edits_of(rank).served_digests
     # Each rank may create many files of its own, such as shards, so only rank 0 marks those that are new.
-    rank_sources = Sources(_locate(rank), named_files, marks_new_files=rank.rank == 0, served=served)
+    rank_sources = Sources(_locate(rank), named_files, marks_new_files=rank.rank == 0)
     # This comes first, or it would take what the other listeners write for files of the script.
     rank.join_listeners.insert(0, lambda: rank_sources.move_to(_locate(rank), marks_new_files=rank.rank == 0))
     _on_any_rank[:] = [rank_sources]

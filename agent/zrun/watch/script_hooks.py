@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from importlib.machinery import SourceFileLoader
 from types import CodeType
 from typing import Final
 
@@ -22,8 +21,6 @@ class ScriptHooks:
         """Called with the script's own arguments, once the features of the hook table are installed."""
         self.extra_arguments: Callable[[], list[str]] = list
         """Returns the arguments that this attempt adds. By default there are none."""
-        self.find_loader: Callable[[str, str], SourceFileLoader | None] = lambda _name, _path: None
-        """Returns the loader of a script that is not to be read from its file. By default there is none."""
         self.start_callbacks: list[Callable[[list[str]], object]] = []
         """Called with all its arguments, just before the script runs."""
         self.code_editors: list[Callable[[CodeType], CodeType]] = []

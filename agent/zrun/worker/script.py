@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import CodeType, ModuleType, TracebackType
-from typing import cast
 
 from zrun.core.diagnosis.script_errors import calls_script
 from zrun.watch.rank.context import current_rank
@@ -51,9 +50,6 @@ def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
     module = _fresh_main()
     module.__file__ = str(file.absolute())
     module.__dict__["__cached__"] = None
-    if (loader := script_hooks_of(current_rank()).find_loader("__main__", module.__file__)) is not None:
-        module.__loader__ = loader
-        return lambda: _execute(cast("CodeType", loader.get_code("__main__")), module)
     module.__loader__ = importlib.machinery.SourceFileLoader("__main__", module.__file__)
     return lambda: _execute(compile(text, str(file.absolute()), "exec", dont_inherit=True), module)
 

@@ -102,8 +102,6 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """The job asks for restarts after the fault that has led to this attempt."""
     is_launch_unasked: bool = False
     """A requeue or a repeated command has led to this attempt, and the user has not asked for a resume."""
-    launched_attempt: int = 0
-    """Like `requested_attempt`, but `zrun restart` does not count."""
 
     @property
     def has_uneven_nodes(self) -> bool:

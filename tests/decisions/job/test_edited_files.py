@@ -22,11 +22,4 @@ def test_the_job_fails_with_its_fault_and_the_edit(restart):
     assert (fatal_incident(job), job.resume_risks) == (1, [])
 
     plan = play.given(asks("resume"), heard("a", "idle", 2)).job.nodes["a"].order.run
-    assert (plan.attempt, plan.requested_attempt, plan.launched_attempt) == (3, 3, 3)
-
-
-@pytest.mark.parametrize(("command", "launched"), [("restart", 1), ("relaunched", 2)])
-def test_zrun_restart_requests_an_attempt_of_the_same_launch(command, launched):
-    play = fails(running(spec_of()).given(asks(command)), 1, killed(0), step=60)
-    plan = play.given(heard("a", "idle", 1), After(5.0)).job.nodes["a"].order.run
-    assert (plan.attempt, plan.requested_attempt, plan.launched_attempt) == (2, 2, launched)
+    assert (plan.attempt, plan.requested_attempt) == (3, 3)

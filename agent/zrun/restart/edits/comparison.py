@@ -5,7 +5,7 @@ those of the node whose place it takes. A file that cannot be read is no edit.
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -15,8 +15,6 @@ from zrun.restart.edits import record, versions
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.versions import InputVersion
 
-LoadCopy = Callable[[str], bytes | None]
-
 
 @dataclass(slots=True)
 class InputChanges:
@@ -25,29 +23,33 @@ class InputChanges:
     unreadable: list[str] = field(default_factory=list)
     written: set[str] = field(default_factory=set)
     """The files that the job has written, which were not compared."""
-    expected: dict[str, set[InputVersion]] = field(default_factory=dict, compare=False)
 
     @property
     def files(self) -> list[str]:
         return [*self.edited, *self.deleted]
 
 
-def find_changes(
-    entries: Sequence[Entry], requested: int, node: str, place: int, load_copy: LoadCopy = lambda _: None
-) -> InputChanges:
+def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int) -> InputChanges:
     """Compare with what the attempt `requested` and its automatic restarts have read. `place` is the node's rank."""
     written = record.list_written(entries)
-    readings = _list_readings(entries, requested)
-    changes = InputChanges(written=written, expected=list_expected(entries, requested, node, place))
-    for file, expected in sorted(changes.expected.items()):
-        if file in written:
+    readings: dict[str, list[Entry]] = {}
+    places = set()
+    for entry in entries:
+        if entry["event"] == record.READ and entry["requested"] == requested:
+            readings.setdefault(entry["file"], []).append(entry)
+            places.add(entry["place"])
+
+    changes = InputChanges(written=written)
+    for file, of_file in sorted(readings.items()):
+        expected = _choose_versions(of_file, node, place, places)
+        if not expected or file in written:
             continue
         try:
-            compare = partial(_differs_from_all, file, expected, load_copy)
+            compare = partial(_differs_from_all, file, expected)
             # One retry is enough to tell that the storage fails. A pause for each file would only delay the restart.
             is_edited = compare() if changes.unreadable else reads.retry(compare)
         except reads.ABSENT:
-            if _was_deleted(file, readings[file], node) and os.path.realpath(file) not in written:
+            if _was_deleted(file, of_file, node) and os.path.realpath(file) not in written:
                 changes.deleted.append(file)
         except OSError:
             changes.unreadable.append(file)
@@ -57,24 +59,8 @@ def find_changes(
     return changes
 
 
-def list_expected(entries: Sequence[Entry], requested: int, node: str, place: int) -> dict[str, set[InputVersion]]:
-    """Return the versions that each of the node's files may have."""
-    readings = _list_readings(entries, requested)
-    places = {entry["place"] for of_file in readings.values() for entry in of_file}
-    chosen = {file: _choose_versions(of_file, node, place, places) for file, of_file in readings.items()}
-    return {file: expected for file, expected in chosen.items() if expected}
-
-
-def _list_readings(entries: Sequence[Entry], requested: int) -> dict[str, list[Entry]]:
-    readings: dict[str, list[Entry]] = {}
-    for entry in entries:
-        if entry["event"] == record.READ and entry["requested"] == requested:
-            readings.setdefault(entry["file"], []).append(entry)
-    return readings
-
-
-def _differs_from_all(file: str, expected: set[InputVersion], load_copy: LoadCopy) -> bool:
-    return all(versions.is_edited(file, version, load_copy) for version in expected)
+def _differs_from_all(file: str, expected: set[InputVersion]) -> bool:
+    return all(versions.is_edited(file, version) for version in expected)
 
 
 def _choose_versions(readings: Sequence[Entry], node: str, place: int, places: set[int]) -> set[InputVersion]:

@@ -1,17 +1,11 @@
 """Stores the input record: one append-only file for each node, since appends from several NFS clients can get lost.
 
 Each line is a JSON object with an `event` and its `attempt`, and with `requested`, the latest attempt that the user has
-requested. A `zrun restart` that runs the launched code keeps the earlier number. The events:
+requested. The events:
 
-    started   a rank has compared the node's files with the record `at` a Unix time, and takes those in `edited` as
-              they are. `served` has the digests of the copies that run in place of their files, `runs_launched` says
-              that the node at `place` runs the launched code, and `request` is the latest requested attempt.
-    offered   the node at `place` can run the launched code, and waits to hear that of the others
+    started   a rank has compared the node's files with the record `at` a Unix time, and has found those in `edited`
     read      a process has read `file`, which had this `size`, `digest` and `tree`. `place` is its node's rank, and
-              `is_new` says that the file has been made since the job began. `module` is the name of a plain import.
-    opened    a process has opened `file`, which is no input and was still as at the launch
-    used      the job has read, copied or loaded the module `file` by its path
-    ran       the job has started a `program` that may import its modules
+              `is_new` says that the file has been made since the job began.
     written   the job has written, replaced or deleted `file`
 """
 
@@ -27,11 +21,7 @@ from zrun.core.storage import reads
 
 NAME: Final = "inputs.jsonl"
 STARTED: Final = "started"
-OFFERED: Final = "offered"
 READ: Final = "read"
-OPENED: Final = "opened"
-USED: Final = "used"
-RAN: Final = "ran"
 WRITTEN: Final = "written"
 
 Entry = dict[str, Any]

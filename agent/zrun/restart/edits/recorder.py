@@ -4,7 +4,7 @@ import math
 import os
 import stat
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host.storage_thread import StorageThread
-from zrun.core.strings.redact import Redactor
-from zrun.restart.edits import copies, record, versions
+from zrun.restart.edits import record, versions
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
@@ -37,34 +36,12 @@ class ProcessOrigin:
 class InputRecorder:
     """A forked child goes on with its copy. The caller must not pass on the recorder's own file operations."""
 
-    def __init__(
-        self,
-        origin: ProcessOrigin,
-        selection: InputSelection,
-        secrets: Sequence[str] | None,
-        served: Mapping[str, bytes],
-    ) -> None:
-        """A module that holds one of the `secrets` is not copied, and with None no module is.
-
-        `served` has the texts that run in place of their files.
-        """
+    def __init__(self, origin: ProcessOrigin, selection: InputSelection) -> None:
         self.origin = origin
         self.selection = selection
-        self.secrets = secrets
-        self._redactor = Redactor(secrets or ())
-        self._served = served
-        self._copied: dict[str, bytes] = {}
-        """By digest, for a move to another job."""
-        self._used: set[str] = set()
-        """The modules that this process has used by their path, but that were no inputs then."""
-        self._recorded_uses: set[str] = set()
-        self._has_run_program = False
         self._seen: set[str] = set()
         """The inputs that this process has dealt with."""
         self._settings = FirstFiles()
-        self._first_opened = FirstFiles()
-        self._opened: set[str] = set()
-        """The files that are no inputs, but whose change would keep a restart from serving modules."""
         self._originals: dict[str, str] = {}
         """The source of each copy that the process has made."""
         self._unread_counts = {False: 0, True: 0}
@@ -75,8 +52,6 @@ class InputRecorder:
         # What is known of the record, which the node's other processes extend too
         self._offset = 0
         self._job_began_at = math.inf
-        self._launched_at = math.inf
-        self._recorded_opens = FirstFiles()
         self._inputs: set[str] = set()
         self._folders: set[str] = set()
         """The folders above the inputs."""
@@ -97,17 +72,10 @@ class InputRecorder:
         for entry in entries:
             if entry["event"] == record.STARTED:
                 self._job_began_at = min(self._job_began_at, entry["at"])
-                if entry["requested"] == self.origin.requested:
-                    self._launched_at = min(self._launched_at, entry["at"])
-            elif entry["event"] == record.OPENED and entry["requested"] == self.origin.requested:
-                self._opened.add(entry["file"])
-                self._first_opened.admit(entry["file"])
-                self._recorded_opens.admit(entry["file"])
             elif entry["event"] == record.WRITTEN:
                 self._written.add(entry["file"])
             elif entry["event"] == record.READ:
-                if entry["tree"]:
-                    self._trees[entry["digest"]] = entry["tree"]
+                self._trees[entry["digest"]] = entry["tree"]
                 if entry["attempt"] == self.origin.attempt and entry.get("node", node) == node:
                     self._digests.setdefault(entry["file"], entry["digest"])
                 self._add_input(entry["file"])
@@ -124,8 +92,6 @@ class InputRecorder:
                 self._storage.finish()
             self.origin = origin
             self._offset = 0
-            for digest, content in list(self._copied.items()):
-                self._copy(digest, content)
             entries = self._own_entries
             self._own_entries = []
             for entry in entries:
@@ -133,64 +99,22 @@ class InputRecorder:
 
     # Reading
 
-    def note_executed(self, name: str, module: str) -> None:
-        """Call when the code of a module begins to run. `module` is its name, or "" if that is no plain import."""
-        file = absolute(name)
-        self._note_input(file, is_module=True, module=module)
-        if file in self._seen and (not module or file in self._used):
-            self.note_used(file)
-
-    def note_used(self, file: str) -> None:
-        """Call when the job uses a module by its path, so that a copy cannot stand in for it."""
-        with self._lock:
-            if file not in self._inputs:
-                if len(self._used) < _MOST_COPIES:
-                    self._used.add(file)
-            elif file not in self._recorded_uses:
-                self._recorded_uses.add(file)
-                self.add(record.USED, file=file)
-
-    def is_input(self, file: str) -> bool:
-        return file in self._inputs
-
-    def list_inputs(self, name: str) -> list[str]:
-        """Return the inputs whose path ends in this file name."""
-        with self._lock:
-            return [file for file in self._inputs if file.endswith(f"/{name}")]
-
-    def note_program(self, program: str) -> None:
-        """Call when the job starts a program that may import its modules."""
-        if not self._has_run_program:
-            self._has_run_program = True
-            self.add(record.RAN, program=self._redactor.text(program))
+    def note_executed(self, name: str) -> None:
+        """Call when the code of a module begins to run."""
+        self._note_input(absolute(name), is_module=True)
 
     def note_read(self, name: str) -> None:
         """Call when the set-up opens a file in order to use its content."""
         self._note_input(absolute(name), is_module=False)
-
-    def admit_opened(self, file: str) -> bool:
-        """Return whether to call `note_opened`. This is cheap, because a loader's worker opens each of its samples."""
-        return self.selection.may_be_users(file) and self._first_opened.admit(file) and file not in self._seen
-
-    def note_opened(self, file: str) -> None:
-        """Call when the job uses a file that is no input, such as settings that it reads after its set-up."""
-        with self._lock, suppress(OSError):
-            status = os.stat(file)  # noqa: PTH116
-            self._catch_up()
-            is_as_launched = stat.S_ISREG(status.st_mode) and status.st_ctime <= self._launched_at
-            if is_as_launched and self._recorded_opens.admit(file):
-                self.add(record.OPENED, file=file)
 
     def note_copied(self, source: str, target: str) -> None:
         """A file that is merely copied is no input. It becomes one if the job uses the copy."""
         if len(self._originals) < _MOST_COPIES and self.selection.may_be_input(original := absolute(source)):
             self._originals[absolute(target)] = original
 
-    def _note_input(self, file: str, *, is_module: bool, module: str = "") -> None:
+    def _note_input(self, file: str, *, is_module: bool) -> None:
         if (original := self._originals.pop(file, None)) is not None:
             self._note_input(original, is_module=is_module)
-            if original.endswith(".py"):
-                self.note_used(original)
         if file in self._seen or not self.selection.may_be_input(file):
             return
         with self._lock, suppress(OSError):
@@ -200,54 +124,32 @@ class InputRecorder:
             status = os.stat(file)  # noqa: PTH116
             if not stat.S_ISREG(status.st_mode) or (not is_module and status.st_size > MAX_SETTINGS_BYTES):
                 return
-            content = self._served[file] if file in self._served else Path(file).read_bytes()
+            content = Path(file).read_bytes()
             self._seen.add(file)
             is_text = b"\0" not in content
             if is_text and not self.selection.is_signal(file, content):
-                self._add_version(file, content, 0.0 if file in self._served else status.st_mtime, module)
+                self._add_version(file, content, status.st_mtime)
 
-    def _add_version(self, file: str, content: bytes, modified_at: float, module: str) -> None:
+    def _add_version(self, file: str, content: bytes, modified_at: float) -> None:
         self._catch_up()
         if file in self._digests or file in self._written:
             return
         digest = versions.digest_of(content)
-        # Parsing takes far longer than hashing or copying. With a copy, it can wait until the bytes differ.
-        if module and self._may_copy(content) and self._copy(digest, content):
-            version = versions.InputVersion(len(content), digest)
-        elif tree := self._trees.get(digest):
+        if tree := self._trees.get(digest):  # parsing takes far longer than hashing
             version = versions.InputVersion(len(content), digest, tree if file.endswith(".py") else "")
         else:
             version = versions.describe(file, content)
-        self.add(record.READ, file=file, **asdict(version), is_new=modified_at > self._job_began_at, module=module)
-
-    def _may_copy(self, content: bytes) -> bool:
-        if not self.secrets:
-            return self.secrets is not None
-        return not self._redactor.finds_secret_in(content.decode(errors="surrogateescape"))
-
-    def _copy(self, digest: str, content: bytes) -> bool:
-        self._copied[digest] = content
-        folder = copies.locate(Path(self.origin.node_dir).parent, self.origin.requested)
-        try:
-            self._start_storage().post(partial(copies.store, folder, digest, content))
-        except OSError:
-            return False
-        return True
-
-    def is_own(self, name: str) -> bool:
-        """Whether the file is the record or a copy."""
-        node_dir = self.origin.node_dir
-        return name.startswith((node_dir, f"{node_dir.rpartition('/')[0]}/{copies.PREFIX}"))
+        self.add(record.READ, file=file, **asdict(version), is_new=modified_at > self._job_began_at)
 
     # Writing
 
     def note_written(self, name: str, *, is_set_up: bool) -> None:
         """Call before the process opens a file for writing, or renames another one to it."""
         file = absolute(name)
-        if file in self._written or not (file in self._opened or self.selection.may_be_input(file)):
+        if file in self._written or not self.selection.may_be_input(file):
             return
         with self._lock:
-            if file not in self._inputs and file not in self._opened:
+            if file not in self._inputs:
                 # Another process may have read the file, or may do so in its set-up.
                 exists = os.path.lexists(file)
                 if not (exists or is_set_up or file.endswith(".py")):
@@ -257,12 +159,6 @@ class InputRecorder:
                     return
             for spelling in sorted({file, os.path.realpath(file)}):
                 self.add(record.WRITTEN, file=spelling)
-
-    def has_written(self, file: str) -> bool:
-        """Whether the job has written the file, as far as this node knows."""
-        with self._lock:
-            self._catch_up()
-            return not self._written.isdisjoint((file, os.path.realpath(file)))
 
     def note_removed(self, name: str) -> None:
         """Call before the process deletes, moves or replaces a file, a link or a folder."""

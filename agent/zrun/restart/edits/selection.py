@@ -10,7 +10,6 @@ from zrun.core import env
 from zrun.restart.script_saves.file_events import is_cache
 from zrun.watch.process import own_modules
 
-SETTINGS_SUFFIXES: Final = (".yaml", ".yml", ".toml", ".gin")
 _DOCUMENT_SUFFIXES: Final = (".md", ".markdown", ".rst", ".adoc")
 _DOCUMENT_NAMES: Final = ("README", "LICENSE", "CHANGELOG")
 _ASSIGNMENT: Final = re.compile(rb"^(export +)?[A-Z_][A-Z0-9_]* *=", re.MULTILINE)
@@ -44,14 +43,10 @@ class InputSelection:
 
         if file in self.named:
             return not file.startswith(("/dev/fd/", "/dev/std", "/proc/"))
-        return bool(root) and not self._is_of_tool(file, inner_path)
-
-    def may_be_users(self, file: str) -> bool:
-        """Whether the user may have edited a file that is no module, wherever it lies."""
-        is_hidden = file.rpartition("/")[2].startswith(".")  # it may be a signal
-        if is_hidden or file.endswith((".py", ".pyc")):
-            return False
-        return self.may_be_input(file) or not self._is_of_tool(file, file)
+        # Hidden folders and installed packages have the settings of tools.
+        folder = inner_path.rpartition("/")[0]
+        is_of_tool = "/." in folder or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
+        return bool(root) and not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
 
     def is_signal(self, file: str, content: bytes) -> bool:
         """Whether it is a hidden file by which another process may steer the job. One like `.env` sets variables."""
@@ -63,12 +58,6 @@ class InputSelection:
         name = file.rpartition("/")[2]
         is_prose = name.endswith(_DOCUMENT_SUFFIXES) or name.removesuffix(".txt") in _DOCUMENT_NAMES
         return is_prose and file not in self.named
-
-    def _is_of_tool(self, file: str, inner_path: str) -> bool:
-        """Hidden folders and installed packages have the settings of tools."""
-        if "/." in inner_path.rpartition("/")[0] or "-packages/" in inner_path:
-            return True
-        return file.startswith(f"{sys.base_prefix}/lib/") or is_cache(inner_path) or self._is_generated(file)
 
     def _is_generated(self, file: str) -> bool:
         folders = (f"{absolute(folder)}/" for folder in map(env.get, _GENERATED_IN) if folder)

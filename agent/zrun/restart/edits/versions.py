@@ -3,12 +3,11 @@
 import ast
 import hashlib
 import warnings
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-ROW_SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".log", ".out")
+_ROW_SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".log", ".out")
 """The formats of tables and logs. `.txt` is none, since a new row there looks like a new sentence of a prompt."""
 
 
@@ -16,8 +15,8 @@ ROW_SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".log", ".out")
 class InputVersion:
     size: int
     digest: str
-    tree: str = field(default="", compare=False)
-    """The digest of a module's syntax tree. Empty if there is a copy of the module, and for any other file."""
+    tree: str = ""
+    """The digest of a module's syntax tree. Empty for any other file."""
 
 
 def digest_of(content: bytes) -> str:
@@ -28,19 +27,15 @@ def describe(file: str, content: bytes) -> InputVersion:
     return InputVersion(len(content), digest_of(content), _digest_tree(content) if file.endswith(".py") else "")
 
 
-def is_edited(file: str, version: InputVersion, load_copy: Callable[[str], bytes | None]) -> bool:
-    """Compare the file with an earlier version. `load_copy` takes a digest. Raises OSError."""
-    is_module = file.endswith(".py")
+def is_edited(file: str, version: InputVersion) -> bool:
+    """Compare the file with an earlier version. Raises OSError."""
     with Path(file).open("rb") as stream:
-        content = stream.read(-1 if is_module else version.size + 1)
-    if file.endswith(ROW_SUFFIXES):
+        content = stream.read(-1 if version.tree else version.size + 1)
+    if file.endswith(_ROW_SUFFIXES):
         content = content[: version.size]  # new rows are no edit
     if digest_of(content) == version.digest:
         return False
-    tree = version.tree
-    if is_module and not tree and (copy := load_copy(version.digest)) is not None:
-        tree = _digest_tree(copy)
-    return not tree or _digest_tree(content) != tree
+    return not version.tree or _digest_tree(content) != version.tree
 
 
 def _digest_tree(content: bytes) -> str:

@@ -15,7 +15,6 @@ def _enter(
     may_save: bool,
     may_join: bool,
     inheritance: bytes | None,
-    is_served: bool,
 ) -> None:
     """Install zrun's hooks in the worker, and leave its sys.path as it was.
 
@@ -26,7 +25,6 @@ def _enter(
         may_save: Whether the worker may write checkpoints, which zrun must then follow.
         may_join: Whether it may join a process group. A loader's worker does not.
         inheritance: A pickled Inheritance, if the worker is to record the modules and settings that it uses.
-        is_served: Whether it must import some modules from their launched text.
 
     """
     original_path = sys.path[:]
@@ -63,9 +61,7 @@ def _enter(
         for folder in shadowing_dirs:
             sys.path.insert(0, folder)
             own_modules.prefer_users_modules()
-    except Exception as error:  # the worker must run in any case, unless it would run an edit
-        if is_served:
-            raise
+    except Exception as error:  # the worker must run in any case
         print(
             f"zrun: warning: this worker is not watched, and its saves are not protected ({error!r})", file=sys.stderr
         )

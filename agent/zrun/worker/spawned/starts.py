@@ -129,7 +129,6 @@ class _RunsOnUnpickling:
     may_save: bool
     may_join: bool
     pickled_inheritance: bytes | None
-    is_served: bool
 
     def __reduce__(self) -> tuple[Any, ...]:
         arguments = (
@@ -139,7 +138,6 @@ class _RunsOnUnpickling:
             self.may_save,
             self.may_join,
             self.pickled_inheritance,
-            self.is_served,
         )
         return runpy.run_path, (_ENTRY, {"ARGUMENTS": arguments}, "__zrun_worker__")
 
@@ -165,7 +163,6 @@ def install_preparation(patches: Patches, rank: RankContext) -> None:
                 may_save=_starting.may_save,
                 may_join=is_followed,
                 pickled_inheritance=None if inheritance is None else pickle.dumps(inheritance),
-                is_served=inheritance is not None and inheritance.is_served,
             )
         return data
 

@@ -126,7 +126,6 @@ _SAVES_ON_REQUEST: Final = "Reports the step, and saves or stops if zrun has ask
 _LEAVES_OUT_EXTRA: Final = "Leaves the extra saves out of the rotation"
 _NO_MODULE: Final = "a report of ranks that took different paths names no module"
 _MARKS_MODULE: Final = "Records which module a collective serves"
-_NOTICES_PROGRAM: Final = "Notices a program that could import an edited module"
 _NEW_RUN: Final = "each attempt starts a new run"
 _WRONG_BLAME: Final = "a rank that fails because of another rank's `finally` block may be blamed"
 _IN_CLEANUP: Final = "Records an exception in flight before the call can affect another rank"
@@ -237,30 +236,6 @@ _PYTHON: Final = (
             "Records the modules and settings that the job uses, and the files that it writes",
             Kind.AUDIT,
         ),
-        layer=Layer.RESTART,
-    ),
-    Feature(
-        "module-copies",
-        modules=("_posixsubprocess",),
-        installer="restart.edits.hooks:install_for_programs",
-        without="no module is copied, so an edited one stops an automatic restart",
-        hooks=(
-            *_hooks("subprocess.Popen os.system os.exec os.posix_spawn", _NOTICES_PROGRAM, Kind.AUDIT),
-            Hook("fork_exec", _NOTICES_PROGRAM),
-        ),
-        needs=("edited-files",),
-        layer=Layer.RESTART,
-    ),
-    Feature(
-        "served-files",
-        modules=("runpy",),
-        installer=None,
-        without="an edited module stops an automatic restart",
-        hooks=(
-            Hook("run_path", "After an edit, has a spawned worker run the script as it was launched"),
-            Hook("sys.excepthook", "After an edit, prints the launched lines in a traceback"),
-        ),
-        needs=("module-copies",),
         layer=Layer.RESTART,
     ),
     Feature(

@@ -87,8 +87,6 @@ class RankSettings:
     """The latest attempt that the user has requested, or 0 if unknown. All later ones are automatic restarts."""
     is_launch_unasked: bool = False
     """A requeue or a repeated command has led to this attempt, and the user has not asked for a resume."""
-    launched_attempt: int = 0
-    """Like `requested_attempt`, but `zrun restart` does not count."""
     late_error: list[int] = field(default_factory=list)
     """An attempt and a step, or empty. If the script has saved its weights there, this attempt must not start over."""
     restarts_requested: bool = False

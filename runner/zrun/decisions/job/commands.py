@@ -34,7 +34,7 @@ def handle_command(context: EventContext, command: Command) -> None:
     signal = str(command.options.get("signal") or "TERM")
 
     if command.what in ("restart", "resume", "relaunched"):
-        note_request(context.job, is_unasked=bool(command.options.get("unasked")), is_launch=command.what != "restart")
+        note_request(context.job, is_unasked=bool(command.options.get("unasked")))
 
     match command.what:
         case "stop":

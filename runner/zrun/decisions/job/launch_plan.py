@@ -44,7 +44,6 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         after_fix=current.number == job.attempt_after_fix,
         has_outside_ranks=has_outside_ranks(job.attempts[:-1]),
         requested_attempt=current.requested_attempt,
-        launched_attempt=current.launched_attempt,
         is_launch_unasked=current.is_launch_unasked,
         late_error=None if current.late_error is None else (current.late_error.attempt, current.late_error.step),
         restart_requested=asks_for_restarts(job, find_cause(job, current)),

@@ -19,7 +19,7 @@ from zrun.decisions.job.membership.placement import MAX_NAMED_NODES, Readiness, 
 from zrun.decisions.job.membership.silence import RECONNECT
 from zrun.decisions.job.membership.size import describe_requirement, narrow_range
 from zrun.decisions.job.recovery.late_errors import find_late_error
-from zrun.decisions.job.recovery.requests import find_launched_attempt, find_requested_attempt
+from zrun.decisions.job.recovery.requests import find_requested_attempt
 from zrun.decisions.job.recovery.saved_work import describe_final_save, describe_saves
 from zrun.decisions.job.state import AttemptRecord, Conclusion, Incident, Job, Member, NodeAssignment
 from zrun.decisions.transitions import Stage
@@ -169,7 +169,6 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         saves_before=job.save,
         warm=_use_standbys(context, len(nodes)),
         requested_attempt=requested_attempt,
-        launched_attempt=find_launched_attempt(job, number),
         is_launch_unasked=job.is_launch_unasked and requested_attempt == number,
         late_error=None if requested_attempt == number else find_late_error(job),
     )

@@ -265,8 +265,6 @@ class AttemptRecord(_AssignmentCache):
     """The latest attempt up to this one that was no automatic restart; see recovery/requests.py."""
     is_launch_unasked: bool = False
     """A requeue or a repeated command has requested this attempt, and not the user."""
-    launched_attempt: int = 0
-    """Like `requested_attempt`, but `zrun restart` does not count."""
     late_error: LateError | None = None
     """The error after which this attempt must not train from the beginning again."""
     changed_files: tuple[ResumeRisk, ...] = ()
@@ -324,8 +322,6 @@ class AttemptRecord(_AssignmentCache):
     """It was already ending when a new launch took over, so it cannot end the job; see relaunch.py."""
     is_next_requested: bool = False
     """The next attempt follows a new launch, a resume or `zrun restart`."""
-    is_next_launched: bool = False
-    """It follows a new launch or a resume."""
     has_newer_save: bool = False
     """The script has finished a checkpoint of a higher step than any before."""
 

@@ -119,7 +119,6 @@ def _restore_attempts(job: Job, stored_attempts: list[StoredAttempt]) -> None:
     job.attempts = attempts
     if job.latest_attempt is not None:
         job.latest_attempt.is_next_requested = job.stage is Stage.WAITING
-        job.latest_attempt.is_next_launched = job.stage is Stage.WAITING
         if job.rollback_step is None:
             job.best_step = max(job.best_step, job.latest_attempt.completed)
 

@@ -16,24 +16,17 @@ Cause = Verdict | FaultClass | None
 """What a restart follows: a failure, a class alone, as for a node's notice, or no fault, as when the job grows."""
 
 
-def note_request(job: Job, *, is_unasked: bool, is_launch: bool) -> None:
-    """`is_unasked` says that a launch continues the job by itself, without `--resume`. `zrun restart` is no launch."""
+def note_request(job: Job, *, is_unasked: bool) -> None:
+    """`is_unasked` says that a launch continues the job by itself, without `--resume`."""
     job.is_launch_unasked = is_unasked
     if job.latest_attempt is not None:
         job.latest_attempt.is_next_requested = True
-        job.latest_attempt.is_next_launched |= is_launch
 
 
 def find_requested_attempt(job: Job, number: int) -> int:
     """Return the latest requested attempt, given that attempt `number` begins now."""
     previous = job.latest_attempt
     return number if previous is None or previous.is_next_requested else previous.requested_attempt
-
-
-def find_launched_attempt(job: Job, number: int) -> int:
-    """Return the latest attempt of a launch, a requeue or a resume, given that attempt `number` begins now."""
-    previous = job.latest_attempt
-    return number if previous is None or previous.is_next_launched else previous.launched_attempt
 
 
 def asks_for_restarts(job: Job, cause: Cause) -> bool:
