@@ -119,6 +119,21 @@ def test_a_save_that_failed_must_be_reported() -> None:
     assert "was not reported" in one("disk-full:step=6", ran(traced((1, 10)), came=came(6, 6.0))).problem
 
 
+@pytest.mark.parametrize(
+    ("injected_at", "reason", "passes"), [(10, "because", True), (6, "because", False), (10, "a crash", False)]
+)
+def test_a_job_may_fail_only_for_the_last_save_that_the_drill_has_spoiled(injected_at, reason, passes):
+    events = [
+        {"decision": "save-failed", "attempt": 1, "step": 10, "error": "disk full: …"},
+        {"event": "RiskReported", "attempt": 1, "risk": {"code": "last-save-failed", "what": "because"}},
+    ]
+    run = ran(traced((1, 10)), state="FAILED", came=came(injected_at, 6.0), events=events)
+    run.verdict["reason"] = reason
+    found = one("disk-full:step=6", run)
+    assert (problems(CALM, run, [found], compare(CALM.run_trace, run.run_trace)) == []) is passes
+    assert ("and so did the job" in found.summary) is passes
+
+
 def test_a_damaged_checkpoint_must_not_be_the_one_that_is_taken() -> None:
     run = ran(traced((1, 6), (6, 10)), incidents=[incident()], attempts=FROM_5, came=came(6, 5.2, checkpoint=5))
     assert "damaged checkpoint of step 5 was loaded" in one("corrupt-checkpoint:rank=1,step=5", run).problem

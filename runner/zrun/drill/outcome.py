@@ -279,7 +279,9 @@ def _check_disk_full(outcome: Outcome, run: RunResult) -> None:
         for event in run.events
         if event.get("decision") == "save-failed" and event.get("attempt") == outcome.injection_record["attempt"]
     ]
-    if failures:
+    if run.lost_last_save and len(failures) == 1:
+        outcome.summary = f"the last save, of step {failures[0].get('step')}, failed, and so did the job"
+    elif failures:
         outcome.summary = f"save of step {failures[0].get('step')} failed: {failures[0].get('error')}"
     else:
         outcome.problem = "the failed save was not reported"

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.diagnosis.risks import LAST_SAVE_FAILED
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import private_files
 from zrun.core.interpreters import own_command
@@ -99,7 +100,18 @@ class RunResult:
     @property
     def finished(self) -> bool:
         """Whether it has done all its steps."""
-        return self.ended_early or self.state == JobState.SUCCEEDED
+        return self.ended_early or self.state == JobState.SUCCEEDED or self.lost_last_save
+
+    @property
+    def lost_last_save(self) -> bool:
+        """Whether the job has failed only because an injected full disk has met its last save, as it then must."""
+        injected = {(record.get("attempt"), record.get("step")) for record in self.injection_records.values()}
+        failures = [event for event in self.events if event.get("decision") == "save-failed"]
+        if not failures or (failures[-1].get("attempt"), failures[-1].get("step")) not in injected:
+            return False
+        risks = [event["risk"] for event in self.events if event.get("event") == "RiskReported"]
+        reason = str(self.verdict.get("reason"))
+        return any(risk["code"] == LAST_SAVE_FAILED and reason.startswith(risk["what"]) for risk in risks)
 
     @property
     def state(self) -> str:
