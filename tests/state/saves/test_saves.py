@@ -126,7 +126,12 @@ def test_leaving_the_loop_early_waits_for_the_save_in_flight(make_stage: MakeSta
     stage = make_stage(2, settings=RankSettings(save_every_steps=2, save_initial=False))
     script(stage, "if step == 3: (FIRST and open('fast', 'w').close()); break", "slow_disk('fast')")
     ended(stage, stage.launch("train.py", "100"))
-    assert kinds(stage) == [("save-requested", 2), ("checkpoint", 2)]
+    # Either rank may commit the state of the `break`.
+    in_flight = [("save-requested", 2), ("checkpoint", 2)]
+    assert kinds(stage) in (in_flight, [*in_flight, ("checkpoint", 3)])
+    assert ("checkpoint", 3) in kinds(stage) + kinds(stage, 1)
+    saved = [(found.step, found.state, found.is_left_early) for found in scan(stage.folder / "checkpoints")]
+    assert saved == [(3, "complete", True), (2, "complete", False)]
 
 
 @pytest.mark.long
