@@ -38,7 +38,7 @@ def install(rank: "RankContext") -> None:
     # Any `resume` but "auto" is a location to start from. Then, as with --fresh, only this job's own checkpoints count
     # in the directory.
     job = env.get(env.JOB) if rank.settings.fresh or resume != "auto" else None
-    step = newest_step(parse_location(directory), job)
+    step = newest_step(parse_location(directory), job, reader=env.get(env.JOB))
     if step is None and resume != "auto":
-        step = newest_step(parse_location(resume))
+        step = newest_step(parse_location(resume), reader=env.get(env.JOB))
     env.put(env.RESUME_STEP, str(step or 0))

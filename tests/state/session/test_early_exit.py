@@ -9,6 +9,7 @@ from tests.worker.stage import Stage
 
 from zrun.cli.main import main
 from zrun.core.ipc.settings import RankSettings
+from zrun.formats.checkpoint import start_seed
 from zrun.formats.checkpoint.directory import newest_complete, scan
 from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.formats.checkpoint.manifest import read
@@ -164,7 +165,7 @@ def test_a_restart_does_not_use_it_but_another_run_may(stage):
     assert [checkpoint.step for checkpoint in scan(directory)] == [3, 0]
 
     other = Stage(stage.folder / "other", 1, RankSettings(resume=str(directory)), env={"ZRUN_JOB": "other-1234"})
-    write_script(other, last=5)
+    write_script(other, last=5, set_up="assert os.environ['ZRUN_RESUME_STEP'] == '3'")
     assert other.run("train.py") == 0, other.story()
     assert other.notes("session")[0]["resumed_step"] == 3
 
@@ -172,6 +173,12 @@ def test_a_restart_does_not_use_it_but_another_run_may(stage):
     assert restart.run("train.py") == 0, restart.story()
     assert restart.notes("session")[0]["resumed_step"] == 0
     assert scan(directory)[0].state == "complete"
+
+
+def test_it_has_the_seed_with_which_another_run_must_begin(stage):
+    write_script(stage, set_up="os.environ['ZRUN_START_SEED'] = '1234'")
+    assert stage.run("train.py") == 0, stage.story()
+    assert start_seed.find_in(read(assert_stored(stage).path).values) == 1234
 
 
 def test_a_failed_write_is_a_failed_last_save(stage):

@@ -27,6 +27,7 @@ from zrun.core.errors import CheckpointError, message_of
 from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Phase, RankMemory
+from zrun.formats.checkpoint import start_seed
 from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.state.components.progress import SESSION_KEY, Progress
 from zrun.state.components.train_state import TrainState
@@ -137,6 +138,7 @@ class EarlyExit:
     def _copy_part(self, train_state: TrainState, progress: Progress, header: dict[str, Any]) -> FinalPart:
         shards, values = train_state.flatten()
         values["progress"] = encode_progress(progress, train_state.model_device())
+        start_seed.add_to(values)
         values[SESSION_KEY] = encode(progress.session, SESSION_KEY)
 
         compared_step, earlier = self._checkpoints.last_comparison()

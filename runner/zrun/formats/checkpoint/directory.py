@@ -265,15 +265,20 @@ def _order_of(checkpoint: CheckpointInfo) -> tuple[int, int, str]:
     return checkpoint.step, checkpoint.manifest.attempt, checkpoint.manifest.saved_at
 
 
-def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
+def newest_complete(place: StoragePath, job: str | None = None, *, reader: str = "") -> int | None:
     """Return the step of the newest complete checkpoint in or at `place`, or None. Raises OSError.
 
     `job` restricts the search to that job. A checkpoint with a transient read error counts as complete. Of
-    those in `place`, one that is `left_early` does not count, because its job does not resume from it.
+    those in `place`, one that is `left_early` counts only if `reader` names another job, because its own job does not
+    resume from it.
     """
     step_in_name = parse_step(place.name)
     if step_in_name is None:
-        checkpoints = [checkpoint for checkpoint in scan(place, tensors=False) if not checkpoint.is_left_early]
+        checkpoints = [
+            saved
+            for saved in scan(place, tensors=False)
+            if saved.manifest is None or not saved.is_left_early or reader not in {"", saved.manifest.job}
+        ]
     else:
         # `place` is itself a checkpoint. No claims are passed, so it counts even if it was overtaken.
         read_manifest = Summaries(place.parent).read
@@ -287,9 +292,9 @@ def newest_complete(place: StoragePath, job: str | None = None) -> int | None:
     return max(steps, default=None)
 
 
-def newest_step(place: StoragePath, job: str | None = None) -> int | None:
+def newest_step(place: StoragePath, job: str | None = None, *, reader: str = "") -> int | None:
     """Return the step that `newest_complete` finds, for callers to whom unreadable storage means no checkpoint."""
     try:
-        return newest_complete(place, job)
+        return newest_complete(place, job, reader=reader)
     except OSError:
         return None
