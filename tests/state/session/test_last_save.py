@@ -5,7 +5,7 @@ import pytest
 from zrun.formats.script_saves.ledger import Ledger
 
 SCRIPT = """
-import io, os, pickle, torch
+import io, os, torch
 from zrun.worker import Session
 
 def block():
@@ -31,7 +31,6 @@ with Session(model=model, optimizer=optimizer) as run:
 print("the end")
 """
 SAVE = "torch.save(model.state_dict(), 'model.pt')"
-PICKLE = "pickle.dump(model, open('model.pkl', 'wb'))"
 FAILED = "last-save-failed"
 SAVED = "final-weights-saved"
 
@@ -51,8 +50,6 @@ def run(stage, *, fails=True, **lines):
         {},
         {"before_update": SAVE},
         {"after_update": f"if step < 3: {SAVE}"},
-        {"before_update": PICKLE},
-        {"after_loop": "pickle.dump([*range(999)], open('scores.pkl', 'wb')); open('model.pkl', 'wb').write(b'0')"},
         {"after_loop": "torch.save({'loss': torch.ones(7)}, 'model.pt'); torch.save(model.state_dict(), io.BytesIO())"},
     ],
 )
@@ -65,9 +62,6 @@ def test_nothing_has_the_final_weights(stage, lines):
     [
         {"after_loop": SAVE},
         {"after_update": SAVE},
-        {"after_loop": PICKLE},
-        {"after_update": PICKLE},
-        {"after_loop": "open('part', 'wb').write(bytes(40)); os.rename('part', 'net.onnx.data')"},
         {"after_loop": "from safetensors.torch import save_file; save_file(model.state_dict(), 'model.safetensors')"},
         {"after_loop": "import torch.distributed.checkpoint as dcp; dcp.save(model.state_dict(), checkpoint_id='out')"},
         {"after_loop": "unblock(); run.save()"},

@@ -3,12 +3,8 @@
 The rank tells its agent of a failed last save, and of weights that were saved all the same. The job decides on both
 once all ranks have ended, because often only rank 0 saves. The script's files also go into the ledger, from which
 `zrun clean` learns that the Session's checkpoint is not the only copy.
-
-zrun cannot look into an export with pickle, NumPy or ONNX. Such a file spares the job if it is named like a model's and
-has room for the weights. It is no copy to `zrun clean`.
 """
 
-import math
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,12 +16,10 @@ from zrun.core.errors import CheckpointError
 from zrun.core.guard import Guard
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import ledger
-from zrun.formats.script_saves.file_types import Holds, Kind, kind_of_name
+from zrun.formats.script_saves.file_types import Holds
 from zrun.restart.script_saves import contents, hooks
-from zrun.restart.script_saves.file_events import is_the_scripts
 from zrun.restart.verify.live_objects import optimized_tensors
 from zrun.watch.rank.context import RankContext
-from zrun.watch.script_hooks import script_hooks_of
 
 Examine = Callable[[Any, contents.Trained], Holds]
 Position = tuple[int, int]
@@ -45,14 +39,11 @@ class FinalWeights:
         """The optimizers and the parameters, which are let go at the loop's end at the latest."""
         self._read_position: Callable[[], Position] | None = None
         """Set while the loop runs."""
-        self._last_position: Position = (0, 0)
+        self._last_step = 0
         self._saved_at: Position | None = None
         """Where in the loop the script has last saved weights."""
         self._saved_path: Path | None = None
         self._recorded_paths: set[Path] = set()
-        self._exports: set[Path] = set()
-        """The files of unknown contents that the script has written at `_exported_at`."""
-        self._exported_at: Position | None = None
         self._are_saved = False
         self._is_in_doubt = False
         """The Session's last save has failed, or may yet fail on another rank."""
@@ -62,9 +53,6 @@ class FinalWeights:
     ) -> None:
         self._read_position = read_position
         self._undescribed = optimizers, parameters
-        if (tracker := hooks.installed_tracker()) is not None:
-            tracker.session_listener = self._note_export
-            script_hooks_of(self._rank).success_callbacks.append(self._check_exports)
 
     def _describe_trained(self) -> None:
         """Note the shapes of the weights. That comes as late as possible, because a lazy module has none at first."""
@@ -84,7 +72,7 @@ class FinalWeights:
             return
         position = self._read_position()
         self._read_position = None
-        self._last_position = position
+        self._last_step, _ = position
         with self._guard:
             self._describe_trained()
         if self._saved_at == position:  # as at the end of the last epoch
@@ -101,26 +89,6 @@ class FinalWeights:
             else:
                 self._saved_at = self._read_position()
                 self._saved_path = path
-
-    def _note_export(self, path: Path) -> None:
-        # ONNX may keep the weights beside the graph, in `model.onnx.data`.
-        if kind_of_name(path) is Kind.STATE or ".onnx" in path.suffixes:
-            read_position = self._read_position
-            position = self._last_position if read_position is None else read_position()
-            if position != self._exported_at:
-                self._exported_at = position
-                self._exports = set()
-            self._exports.add(path)
-
-    def _check_exports(self, _error: BaseException | None) -> None:
-        """Called at the script's end, when its files are written. Quantized weights need one byte each."""
-        if not self._is_in_doubt or self._trained is None or self._exported_at != self._last_position:
-            return
-        needed = self._trained.flat_elements or sum(map(math.prod, self._trained.shapes))
-        for path in [*self._exports]:
-            with suppress(OSError):
-                self._are_saved |= is_the_scripts(str(path.resolve())) and path.stat().st_size >= needed
-        self._report_if_saved()
 
     def last_save_ended(self, step: int, error: CheckpointError | None) -> None:
         """Report the outcome of a Session's save after its last step. A later success makes up for a failure."""
@@ -150,7 +118,7 @@ class FinalWeights:
             with tracker.paused(), suppress(OSError):  # the script may have renamed it
                 modified_ns = path.stat().st_mtime_ns
                 tracker.ledger.append(
-                    ledger.FINAL_WEIGHTS, after_step=self._last_position[0], file=str(path), modified_ns=modified_ns
+                    ledger.FINAL_WEIGHTS, after_step=self._last_step, file=str(path), modified_ns=modified_ns
                 )
 
     def _report_if_saved(self) -> None:

@@ -169,17 +169,8 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
                 return
     elif name == "os.rename" or (name == "open" and args[2] & os.O_TRUNC):
         report_under_session(partial(event_of, name, args))
-        _report_to_session(args[1] if name == "os.rename" else args[0])
     if _keepers and _keepers[0].is_active:
         _report_to_keeper(partial(event_of, name, args, with_code=True))
-
-
-def _report_to_session(file: object) -> None:
-    """Name a file that is about to be written. zrun's own saves come here too, so this asks the storage nothing."""
-    tracker = installed_tracker()
-    if tracker is not None and tracker.session_listener is not None and isinstance(file, str | os.PathLike):
-        with tracker.guard, suppress(FileNotFoundError):  # the working directory may be gone
-            tracker.session_listener(Path(os.fsdecode(file)).absolute())
 
 
 def _report_to_keeper(describe: Callable[[], FileEvent | None]) -> None:

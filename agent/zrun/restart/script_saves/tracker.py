@@ -132,8 +132,6 @@ class Tracker:
         """Called in order. One that may refuse an operation goes first, and one that moves its file away goes last."""
         self.failure_listeners: list[Callable[[Path], object]] = []
         """Called with the file of a `torch.save`, or of a save of safetensors, that has raised."""
-        self.session_listener: Callable[[Path], object] | None = None
-        """Called with the files that a Session's script opens for writing or renames, which are not tracked."""
         rank.join_listeners.append(partial(self._follow_join, evidence))
 
     def _follow_join(self, evidence: ResumeEvidence) -> None:
