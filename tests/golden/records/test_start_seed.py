@@ -34,4 +34,4 @@ def test_an_earlier_run_and_a_branch_of_it_keep_seed_0(run):
 
     settings = RankSettings(has_own_seed=True, resume=str(run.root / "checkpoints"))
     with patch.dict(os.environ, {env.JOB: "branch-123456"}):
-        assert SeedChoice(RankContext(0, 1, 1, settings), ["train.py"], "").choose(is_for_api=True) == 0
+        assert SeedChoice(RankContext(0, 1, 1, settings)).choose(is_for_api=True) == 0
