@@ -5,6 +5,7 @@ import os
 import shutil
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import safetensors.torch
@@ -15,7 +16,7 @@ from tests.worker.hooked import install
 from zrun.core.host import file_system
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import kept_files
-from zrun.restart.script_saves import hooks, native_files, room
+from zrun.restart.script_saves import hooks, native_files, replacement_keeper, room
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.watch.errors import failed_writes
 from zrun.watch.steps.training import StepSource, training_of
@@ -292,3 +293,17 @@ def test_a_framework_is_left_alone(start):
     training_of(second.rank).source = StepSource.FRAMEWORK
     second.save("best.pt")
     assert not Path("run/preserved").exists()
+
+
+def test_under_a_framework_a_removal_does_not_ask_the_storage(start, monkeypatch):
+    start(1).train(2).save("best.pt").save().train()
+    second = start(2).load().train(2)
+    training_of(second.rank).source = StepSource.FRAMEWORK
+
+    def fail(_root):
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(replacement_keeper, "kept_files", SimpleNamespace(files_of=fail))
+    Path("probe").touch()
+    Path("probe").unlink()
+    assert not news(second)

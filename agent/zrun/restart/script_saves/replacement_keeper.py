@@ -74,7 +74,8 @@ class ReplacementKeeper:
         elif event.operation in {Operation.WRITE, Operation.MOVE} or event.is_removal:
             # After these errors the operation itself fails, or another rank has just deleted the file.
             with self._guard, self._lock, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-                self._follow(event)
+                if self._watched_folders and self._is_plain_loop():  # other jobs must not depend on more I/O
+                    self._follow(event)
 
     def on_failed_write(self, path: Path) -> None:
         if (place := self._places.get(path)) is not None:
@@ -151,12 +152,14 @@ class ReplacementKeeper:
     def _had_library(self) -> bool:
         return self._tracker.handover.uses_framework() or bool(replay_calls(self._tracker.entries))
 
-    def _find_other_saves(self) -> OtherSaves | None:
-        """Return None unless this is a plain loop that has loaded its own checkpoint. A library restores its scores."""
+    def _is_plain_loop(self) -> bool:
+        """Otherwise a library runs the training, and restores its best score."""
         training = training_of(self._rank)
-        resumption = self._tracker.resumption
-        is_plain = not (self._had_library or training.announces_saves or training.source is StepSource.FRAMEWORK)
-        if not is_plain or not resumption.has_loaded_own():
+        return not (self._had_library or training.announces_saves or training.source is StepSource.FRAMEWORK)
+
+    def _find_other_saves(self) -> OtherSaves | None:
+        """Return None unless the script has loaded its own checkpoint."""
+        if not self._tracker.resumption.has_loaded_own():
             return None
 
         progress = (len(self._loaded), self._is_training)
