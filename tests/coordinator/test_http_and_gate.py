@@ -170,6 +170,9 @@ def test_strange_input_is_refused_and_never_breaks_anything(site: Site) -> None:
         "/api/jobs/toy/logs?since=1e400",
         "/api/jobs/toy/logs?since=nan",
         "/api/jobs/toy/logs?tail=-1",
+        "/api/jobs/toy/logs?page=x",
+        "/api/jobs/toy/logs?page=77,",
+        f"/api/jobs/toy/logs?page=1,0:{10**30}.0.0.0.0&from_start=true",
         "/api/jobs/toy/logs?attempt=77",
         "/api/jobs/toy/logs?rank=77",
         "/api/jobs/toy/logs?level=loud",
@@ -265,6 +268,44 @@ def test_no_pattern_holds_the_coordinator_up(site: Site) -> None:
         refused = site.get("/api/jobs/toy/logs", grep=grep)
         assert refused.status_code == 422, grep
         assert "RE2" in refused.json()["hint"]
+
+
+@pytest.mark.parametrize("levels", [300, 900])
+def test_a_deeply_nested_line_is_served_as_text(site: Site, levels: int) -> None:
+    texts = ['{"child": [' * (depth // 2) + "1" + "]}" * (depth // 2) for depth in (100, levels)]
+    site.write_log(0, [line(1, fields="FIELDS-0"), line(2, fields="FIELDS-1"), line(3)])
+    path = site.folder / "logs" / "attempt-1" / "rank-0.jsonl"
+    path.write_text(path.read_text().replace('"FIELDS-0"', texts[0]).replace('"FIELDS-1"', texts[1]))
+    for asked in ({}, {"from_start": True}, {"after": "1,"}, {"grep": "child|3"}):
+        shallow, deep, last = site.get("/api/jobs/toy/logs", **asked).json()["lines"]
+        assert (shallow["fields"], last["msg"]) == (json.loads(texts[0]), "line 3")
+        assert deep == line(2, msg=texts[1])
+
+
+@pytest.mark.parametrize("from_start", [False, True])
+def test_a_search_that_stops_early_says_so_and_goes_on(site: Site, monkeypatch: Any, from_start: bool) -> None:
+    monkeypatch.setattr("zrun.coordinator.jobs.logs.MAX_SCAN_BYTES", 1000)
+    site.write_log(0, [line(n) for n in range(60)])
+    asked: dict[str, Any] = {"grep": "line 30", "from_start": from_start}
+    pages = [site.get("/api/jobs/toy/logs", **asked).json()]
+    assert (pages[0]["lines"], pages[0]["stopped_early"]) == ([], True)
+    site.write_log(0, [line(30)], attempt=2)  # the search stays in its attempt
+    while "next_page" in pages[-1]:
+        pages.append(site.get("/api/jobs/toy/logs", **asked, page=pages[-1]["next_page"]).json())
+    assert [(page["attempt"], x["msg"]) for page in pages for x in page["lines"]] == [(1, "line 30")]
+    assert "stopped_early" not in pages[-1]
+
+
+def test_a_log_is_read_from_its_start_and_then_followed(site: Site) -> None:
+    site.write_log(0, [line(n) for n in range(3)])
+    asked: dict[str, Any] = {"from_start": True, "follow": True, "tail": 2}
+    first = site.get("/api/jobs/toy/logs", **asked).json()
+    second = site.get("/api/jobs/toy/logs", **asked, page=first["next_page"]).json()
+    site.write_log(0, [line(n) for n in range(4)])
+    third = site.get("/api/jobs/toy/logs", after=second["cursor"]).json()
+    messages = [[x["msg"] for x in page["lines"]] for page in (first, second, third)]
+    assert messages == [["line 0", "line 1"], ["line 2"], ["line 3"]]
+    assert (first["stopped_early"], "next_page" in second) == (False, False)
 
 
 def test_the_tail_of_a_large_log_is_returned(site: Site) -> None:

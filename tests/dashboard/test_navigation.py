@@ -9,6 +9,8 @@ from playwright.sync_api import Page, Route, expect
 from tests.coordinator.conftest import eventually
 from tests.dashboard.stage import Show, spec_of, submit, write_log
 
+from zrun.coordinator.jobs.logs import MAX_SCAN_BYTES
+
 Open = Callable[..., Page]
 JOB = "#/gpt2-7f3a91"
 expect.set_options(timeout=60_000)
@@ -52,6 +54,39 @@ def test_a_log_stays_and_continues_when_the_coordinator_could_not_answer_for_a_w
     expect(lines).to_contain_text(f"after it was {name}")
     expect(lines).to_contain_text(f"before it was {name}")
     expect(page.get_by_role("alert")).to_have_count(0)
+
+
+def test_a_log_is_read_from_either_end_and_a_search_goes_on(show: Show, open_page: Open) -> None:
+    texts = [f"sample {number}." for number in range(900)]
+    write_log(show.runs / show.job, 1, 7, [("info", text) for text in texts])
+    page = open_page(show)
+    page.goto(f"{show.served.address}/{JOB}/log?rank=7")
+    messages = page.get_by_role("list", name="Log lines").locator(".msg")
+    expect(messages).to_have_text(texts[500:])
+    for first in (100, 0):
+        page.get_by_role("button", name="Show older lines").click()
+        expect(messages).to_have_text(texts[first:])
+    expect(page.get_by_role("button", name="older lines")).to_have_count(0)
+
+    page.get_by_role("button", name="From the start").click()
+    expect(messages).to_have_text(texts[:400])
+    expect(messages.first).to_be_in_viewport()
+    page.get_by_role("button", name="Show newer lines").click()
+    expect(messages).to_have_text(texts[:800])
+    page.get_by_role("button", name="Follow").click()
+    expect(messages).to_have_text(texts[500:])
+
+    page.get_by_role("searchbox").fill(r"^sample 3\.|overflow")
+    expect(messages).to_have_text(["sample 3."])
+    write_log(show.runs / show.job, 1, 8, [("info", "overflow")] + [("info", "x" * (MAX_SCAN_BYTES // 32))] * 33)
+    try:
+        page.get_by_role("textbox", name="ranks").fill("8")
+        expect(page.get_by_text("The search stopped early")).to_be_visible()
+        page.get_by_role("button", name="Search older lines").click()
+        expect(messages).to_have_text(["overflow"])
+        expect(page.get_by_text("The search stopped early")).to_have_count(0)
+    finally:
+        (show.runs / show.job / "logs" / "attempt-1" / "rank-8.jsonl").unlink()  # too large for the other tests
 
 
 def test_a_cell_for_each_node_leads_to_that_node_however_many_ranks_the_others_have(

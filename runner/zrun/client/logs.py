@@ -5,7 +5,8 @@ which remembers its position in each log file, and remotely with a cursor from t
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -162,21 +163,18 @@ def _from_coordinator(
     }
     only_attempt = _number(attempt)
     with target.client(timeout_s=30.0) as client:
-        request = partial(
-            client.read,
-            target.job,
-            "logs",
-            **filters,
-            tail=min(tail or MAX_REMOTE_LINES, MAX_REMOTE_LINES),
-            first_error="true" if first_error else None,
-        )
-        answer = request(attempt=only_attempt, follow="true" if follow else None)
-        if attempt == "all":
-            yield from _with_earlier_attempts(answer, request, tail, first_error=first_error)
+        request = partial(client.read, target.job, "logs", **filters, first_error="true" if first_error else None)
+        request_chosen = partial(request, attempt=only_attempt, follow="true" if follow else None)
+        if tail or first_error:
+            answer = _last_lines(request_chosen, tail or MAX_REMOTE_LINES)
+            if attempt == "all":
+                yield from _with_earlier_attempts(answer, request, tail, first_error=first_error)
+            else:
+                yield from answer["lines"]
+            cursor = answer.get("cursor")
         else:
-            yield from answer["lines"]
+            cursor = yield from _all_lines(request_chosen, request, with_earlier_attempts=attempt == "all")
 
-        cursor = answer.get("cursor")
         if not follow or cursor is None:
             return
 
@@ -193,21 +191,49 @@ def _from_coordinator(
         yield from _follow(target, read_new, _REMOTE_POLL_S, only_attempt)
 
 
+def _last_lines(request: Callable[..., Any], count: int) -> dict[str, Any]:
+    """Return the answer with an attempt's last `count` lines, however many requests the search for them takes."""
+    answer: dict[str, Any] = request(tail=min(count, MAX_REMOTE_LINES))
+    page = answer
+    while "next_page" in page and (missing := count - len(answer["lines"])) > 0:
+        page = request(tail=min(missing, MAX_REMOTE_LINES), page=page["next_page"])
+        answer["lines"] = page["lines"] + answer["lines"]
+    return answer
+
+
+def _all_lines(
+    request_chosen: Callable[..., Any], request_any: Callable[..., Any], *, with_earlier_attempts: bool
+) -> Generator[Line, None, str | None]:
+    """Yield the chosen attempt's lines from its start, and return the cursor at their end, if one was requested."""
+    options = {"tail": MAX_REMOTE_LINES, "from_start": "true"}
+    page = request_chosen(**options)
+    for attempt in range(1, page["attempt"] if with_earlier_attempts else 1):
+        with suppress(NotFoundError):  # this attempt has left no logs
+            yield from _all_lines(partial(request_any, attempt=attempt), request_any, with_earlier_attempts=False)
+
+    yield from page["lines"]
+    while "next_page" in page:
+        page = request_chosen(**options, page=page["next_page"])
+        yield from page["lines"]
+    cursor: str | None = page.get("cursor")
+    return cursor
+
+
 def _with_earlier_attempts(
     latest_answer: dict[str, Any], request: Callable[..., Any], tail: int, *, first_error: bool
 ) -> list[Line]:
     """Return the lines of all attempts. A coordinator answers for one attempt at a time."""
     lines: list[Line] = latest_answer["lines"]
     for attempt in reversed(range(1, latest_answer["attempt"])):
+        count = (tail or MAX_REMOTE_LINES) if first_error else tail - len(lines)
+        if count <= 0:
+            break
         try:
-            earlier_lines: list[Line] = request(attempt=attempt)["lines"]
+            earlier_lines: list[Line] = _last_lines(partial(request, attempt=attempt), count)["lines"]
         except NotFoundError:
             continue  # this attempt has left no logs
 
-        if first_error:
-            lines = earlier_lines or lines  # the earliest attempt with an error wins
-        else:
-            lines = earlier_lines + lines
-            if tail and len(lines) >= tail:
-                return lines[-tail:]
+        if first_error and earlier_lines:
+            lines = []  # the earliest attempt with an error wins
+        lines = earlier_lines + lines
     return lines

@@ -395,17 +395,19 @@ def test_a_traceback_has_one_rank_prefix(make_run, write_log, capsys):
 
 
 @pytest.mark.parametrize("options", [[], ["--tail", "3"], ["--tail", "1"], ["--tail", "0"], ["--first-error"]])
-def test_all_attempts_are_the_same_on_another_machine(make_run, write_log, capsys, monkeypatch, options):
+@pytest.mark.parametrize("scan_bytes", [1, 1 << 20])
+def test_all_attempts_are_the_same_on_another_machine(make_run, write_log, capsys, monkeypatch, options, scan_bytes):
     folder = make_run("gpt2-0000aa", state="FAILED")
     write_log(folder, 1, 0, ["first"])
     for attempt in (2, 4):
         write_log(folder, attempt, 0, [f"error of {attempt}", "end"], level="error")
     local_lines = messages(capsys, "--attempt", "all", *options)
 
-    def read(job, route, *, tail, attempt, first_error, **_):
-        query = coordinator_logs.LogQuery(tail, attempt, first_error == "true")
+    def read(job, route, *, tail, attempt, first_error, from_start=None, page="", **_):
+        query = coordinator_logs.LogQuery(tail, attempt, first_error == "true", from_start=bool(from_start), page=page)
         return coordinator_logs.query_logs(folder, query, merge.Filter(), set())
 
+    monkeypatch.setattr(coordinator_logs, "MAX_SCAN_BYTES", scan_bytes)
     monkeypatch.setattr(lookup.Target, "client", lambda _self, **_: nullcontext(SimpleNamespace(read=read)))
     monkeypatch.setattr("zrun.cli.commands.job_command.find", lambda *_: lookup.Target("gpt2-0000aa", "gpt2", None))
     assert messages(capsys, "--attempt", "all", *options) == local_lines != []

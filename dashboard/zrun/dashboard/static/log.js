@@ -1,4 +1,4 @@
-// The log viewer: server-side filters, live following and ANSI colours.
+// The log viewer: server-side filters, paging, live following and ANSI colours.
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
@@ -10,36 +10,62 @@ const MAX_LINES = 3000;
 const EVERY_MS = 1000;
 const LEVELS = [["", "all lines"], ["warning", "warnings and errors"], ["error", "errors"]];
 
-function logsPath(job, filter, cursor) {
-  const wanted = { tail: TAIL, rank: filter.rank.replace(/\s/g, ""), attempt: filter.attempt, level: filter.level, grep: filter.grep, first_error: filter.first || "", follow: filter.first ? "" : true, after: cursor };
+function logsPath(job, filter, place) {
+  const wanted = { tail: filter.tail ?? TAIL, from_start: filter.start || "", rank: filter.rank.replace(/\s/g, ""), attempt: filter.attempt, level: filter.level, grep: filter.grep, first_error: filter.first || "", follow: filter.first ? "" : true, ...place };
   const query = new URLSearchParams(Object.entries(wanted).filter(([, value]) => value !== "" && value !== undefined));
   return jobPath(job, `/logs?${query}`);
 }
 
-/** Loads the lines for a filter, then polls for new ones. Loaded lines stay visible if a poll fails. */
+/**
+ * Loads the lines for a filter, then polls for new ones. Loaded lines stay visible if a poll fails.
+ * While `hasMore`, `readOn` adds the next page: the older lines, or with `filter.start` the newer ones.
+ * `trimmed` says that following has pushed out the oldest lines, so that the next page would leave a gap.
+ */
 function useLines(job, filter, follow) {
   const [found, set] = useState({ lines: null });
   const live = useRef();
   live.current = follow;
   useEffect(() => {
     let cursor;
+    let page;
     let cancelled = false;
     let wait;
+    const paging = (value) => {
+      page = value.next_page;
+      return { hasMore: Boolean(page), stoppedEarly: value.stopped_early, readOn };
+    };
+    const readOn = async () => {
+      set((before) => ({ ...before, busy: true }));
+      const { value, error, hint } = await get(logsPath(job, filter, { page }));
+      if (cancelled) return;
+      if (error) return set((before) => ({ ...before, busy: false, error, hint }));
+      if (filter.start) cursor = value.cursor;
+      const next = paging(value);
+      set((before) => ({ ...next, trimmed: before.trimmed, lines: filter.start ? [...before.lines, ...value.lines] : [...value.lines, ...before.lines] }));
+    };
+    const append = (before, lines) => {
+      const all = [...before.lines, ...lines];
+      return { ...before, error: undefined, lines: all.slice(-MAX_LINES), trimmed: before.trimmed || all.length > MAX_LINES };
+    };
     const read = async () => {
-      if (cursor === undefined || (live.current && !document.hidden)) {
-        const fresh = cursor === undefined;
-        const { value, error, hint, old, away } = await get(logsPath(job, filter, cursor));
+      const fresh = cursor === undefined;
+      if (fresh || (live.current && !document.hidden && !(filter.start && page))) {
+        const { value, error, hint, old, away } = await get(logsPath(job, filter, { after: cursor }));
         if (cancelled) return;
         if (error) {
-          if (fresh || !away) set((before) => ({ lines: fresh ? [] : before.lines, error, hint })); // otherwise the connection banner reports it
-        } else if (!old || fresh) {
+          if (fresh || !away) set((before) => ({ ...(fresh ? { lines: [] } : before), error, hint })); // otherwise the connection banner reports it
+        } else if (fresh) {
           cursor = value.cursor;
-          set((before) => (fresh || value.lines.length || before.error ? { lines: [...(fresh ? [] : before.lines), ...value.lines].slice(-MAX_LINES) } : before));
+          set({ lines: value.lines, ...paging(value) });
+        } else if (!old) {
+          cursor = value.cursor;
+          set((before) => (value.lines.length || before.error ? append(before, value.lines) : before));
         }
         if (cursor === undefined && !away) return; // rejected, or a one-shot query
       }
       wait = setTimeout(read, EVERY_MS);
     };
+    set((before) => ({ lines: before.lines })); // the previous filter's pages are of no use
     wait = setTimeout(read, filter.typed ? 250 : 0);
     return () => {
       cancelled = true;
@@ -53,11 +79,34 @@ export function LogView() {
   const { job, query } = route.value;
   const [filter, setFilter] = useState({ rank: query.get("rank") ?? "", attempt: query.get("attempt") ?? "", level: "", grep: "", first: query.has("first") });
   const [follow, setFollow] = useState(true);
-  const { lines, error, hint } = useLines(job, filter, follow && !filter.first);
+  const { lines, error, hint, hasMore, stoppedEarly, trimmed, busy, readOn } = useLines(job, filter, follow && !filter.first);
   const box = useRef();
+  const fromEnd = useRef(null); // where the view was before older lines were added above it
+  useLayoutEffect(() => {
+    if (!box.current) return;
+    if (fromEnd.current !== null) box.current.scrollTop = box.current.scrollHeight - fromEnd.current;
+    else if (follow && !filter.first) box.current.scrollTop = box.current.scrollHeight;
+    fromEnd.current = null;
+  }, [lines]);
   useLayoutEffect(() => {
     if (follow && !filter.first && box.current) box.current.scrollTop = box.current.scrollHeight;
-  }, [lines, follow]);
+  }, [follow]);
+  const showEnd = (start) => {
+    setFilter({ ...filter, start, first: false, typed: false, tail: undefined });
+    setFollow(!start);
+    if (start && box.current) box.current.scrollTop = 0;
+  };
+  const showMore = () => {
+    setFollow(false);
+    if (!filter.start) fromEnd.current = box.current.scrollHeight - box.current.scrollTop;
+    if (trimmed) setFilter({ ...filter, tail: MAX_LINES + TAIL, reloads: (filter.reloads ?? 0) + 1 });
+    else readOn();
+  };
+  const isBehind = filter.start && hasMore;
+  const side = filter.start ? "newer" : "older";
+  const hasUnread = hasMore || (trimmed && !filter.start);
+  const unread = hasUnread && html`<p class="dim" role="status">${stoppedEarly && !trimmed && `The search stopped early: ${side} lines have not been searched. `}
+    <button type="button" disabled=${busy} onClick=${showMore}>${stoppedEarly && !trimmed ? "Search" : "Show"} ${side} lines</button></p>`;
   const change = (name) => (event) => setFilter({ ...filter, [name]: event.target.value, typed: event.type === "input", first: false });
   const onScroll = () => {
     const { scrollTop, scrollHeight, clientHeight } = box.current;
@@ -70,13 +119,21 @@ export function LogView() {
         ${[...jobHistory.value.attempts].reverse().map((one) => html`<option value=${one.attempt}>${one.attempt}</option>`)}</select></label>
       <label>show <select value=${filter.level} onChange=${change("level")}>${LEVELS.map(([value, name]) => html`<option value=${value}>${name}</option>`)}</select></label>
       <label class="grow">text <input type="search" name="grep" placeholder="a regular expression" value=${filter.grep} onInput=${change("grep")} /></label>
+      <button type="button" aria-pressed=${Boolean(filter.start && !filter.first)} onClick=${() => showEnd(!filter.start || filter.first)}>From the start</button>
       <button type="button" aria-pressed=${filter.first} onClick=${() => setFilter({ ...filter, first: !filter.first })}>First error</button>
-      <button type="button" aria-pressed=${follow && !filter.first} disabled=${over.value || filter.first} onClick=${() => setFollow(!follow)}>Follow</button></form>
+      <button type="button" aria-pressed=${follow && !filter.first && !isBehind} disabled=${over.value || filter.first} onClick=${() => (isBehind ? showEnd(false) : setFollow(!follow))}>Follow</button></form>
     ${error && html`<p class="error" role="alert">${error} ${hint}</p>`}
+    ${!filter.start && unread}
     ${lines === null ? html`<p class="ghost tall" aria-busy="true"></p>` : html`<div class="lines-head" aria-hidden="true"><time>time</time><span class="from">rank</span><span class="at">step</span><span>line</span></div>
       <ol class="lines" ref=${box} onScroll=${onScroll} tabindex="0" aria-label="Log lines">
-      ${lines.map((line) => html`<${Line} line=${line} />`)}${!lines.length && !error && html`<li class="dim">${filter.first ? "No errors in the log." : "No matching lines."}</li>`}</ol>`}
-    <p class="dim">${lines?.length ? `${number(lines.length)} lines${lines.length >= TAIL ? ", the newest ones" : ""}. ` : ""}Full log: <code>zrun logs ${now.value.job}</code></p></section>`;
+      ${lines.map((line) => html`<${Line} line=${line} />`)}${!lines.length && !error && html`<li class="dim">${filter.first ? "No errors in the log." : `No matching lines${hasMore ? " so far" : ""}.`}</li>`}</ol>`}
+    ${filter.start && unread}
+    <p class="dim">${lines?.length ? `${number(lines.length)} ${lines.length === 1 ? "line" : "lines"}${hasMore || trimmed ? `, the ${isBehind ? "first" : "newest"} ones` : ""}. ` : ""}Full log: <code>${fullLogCommand(now.value.job, filter)}</code></p></section>`;
+}
+
+function fullLogCommand(job, { attempt, rank }) {
+  const options = [["--attempt", attempt], ["--rank", rank.replace(/\s/g, "")]].filter(([, value]) => value);
+  return ["zrun logs", job, ...options.flat(), "--tail 0"].join(" ");
 }
 
 export function Line({ line }) {

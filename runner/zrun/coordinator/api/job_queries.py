@@ -193,8 +193,14 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
         first_error: bool = False,
         follow: bool = False,
         after: Annotated[str, Query(max_length=logs.LONGEST_CURSOR)] = "",
+        from_start: bool = False,
+        page: Annotated[str, Query(max_length=logs.LONGEST_CURSOR)] = "",
     ) -> LogLines:
         """Return log lines, oldest first, by default for all ranks of the latest attempt.
+
+        These are the last `tail` lines that match, or with `from_start` the first. If a part of the logs is unread, the
+        response has `next_page`: repeat the request with that as `page`. `stopped_early` says that the search has
+        reached its limit for one request before it had found `tail` lines.
 
         With `follow`, the response has a cursor. Pass it as `after` to get newer lines, including those of later
         attempts unless `attempt` is set.
@@ -208,7 +214,7 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
             stream=stream,
             longest_match=logs.LONGEST_MATCH,
         )
-        query = logs.LogQuery(tail, attempt, first_error, follow, after)
+        query = logs.LogQuery(tail, attempt, first_error, follow, after, from_start, page)
         return await asyncio.to_thread(_lines, record, query, line_filter)
 
 

@@ -166,6 +166,8 @@ class LogLines(TypedDict):
     ranks: list[int]
     lines: list[dict[str, Any]]
     cursor: NotRequired[str]
+    next_page: NotRequired[str]
+    stopped_early: NotRequired[bool]
 
 
 # --- the dashboard

@@ -1,4 +1,4 @@
-"""Queries an attempt's rank logs: the tail, the first error, or the lines after a cursor.
+"""Queries an attempt's rank logs: a page of lines, the first error, or the lines after a cursor.
 
 Lines returned and bytes read are bounded, regardless of the query and the file sizes.
 """
@@ -13,10 +13,12 @@ from zrun.core.lenient_json import parse_objects
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.pattern import Pattern
 from zrun.formats.logs import files, merge
+from zrun.formats.logs.follow import FileFollower, LogPosition, Positions, format_cursor, parse_cursor
 from zrun.formats.logs.merge import Filter, Follower
+from zrun.formats.logs.pages import read_page
 
 MAX_SCAN_BYTES: Final = 32 << 20
-"""Maximum bytes searched per rank."""
+"""Maximum bytes searched per rank and request."""
 LONGEST_MATCH: Final = 4096
 """Maximum characters of a line that are matched against a pattern."""
 LONGEST_CURSOR: Final = 60_000
@@ -34,12 +36,22 @@ class LogQuery:
     """Include a *cursor* in the response: a string that says how far each rank's log has been read."""
     after: str = ""
     """Return only lines after this cursor, including newer attempts unless `attempt` is set."""
+    from_start: bool = False
+    """Read the first `tail` lines instead of the last."""
+    page: str = ""
+    """Go on in the same direction from this `next_page` of an earlier response."""
 
 
 def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed_ranks: set[int]) -> dict[str, Any]:
-    """Return `attempt`, `ranks`, `lines` and optionally `cursor`. `blamed_ranks` are those named in incidents."""
+    """Return the fields of a LogLines response, except `job`. `blamed_ranks` are those named in incidents."""
     if query.after:
         return _since(folder, query, line_filter)
+    if query.page:
+        try:
+            attempt, positions = parse_cursor(query.page)
+        except ValueError as error:
+            raise UsageError("page= is not valid", "use `next_page` from the previous response") from error
+        return _page(folder, files.select_attempt(folder, attempt), positions, query, line_filter)
 
     attempt = files.select_attempt(folder, query.attempt)
     ranks = files.ranks(folder, attempt)
@@ -48,20 +60,38 @@ def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed_r
     if missing and not query.follow:
         raise NotFoundError(f"no log of rank {missing[0]} in attempt {attempt}", f"ranks with logs: {ranks or 'none'}")
 
-    follower = Follower(folder, line_filter, [attempt]) if query.follow else None
-    if query.first_error:
-        lines = merge.first_error(
-            folder,
-            [attempt],
-            {(attempt, rank) for rank in blamed_ranks},
-            line_filter,
-            min(query.tail, merge.AFTER_ERROR),
-        )
-    else:
-        lines = merge.last_lines(folder, [attempt], line_filter, query.tail, follower, MAX_SCAN_BYTES)
+    if query.from_start and not query.first_error:
+        return _page(folder, attempt, {}, query, line_filter)
 
-    cursor_field = {"cursor": follower.cursor} if follower is not None else {}
+    # The lines end where the cursor begins, so that none is returned twice.
+    ends = {
+        rank: FileFollower(folder.rank_log(attempt, rank), at_end=True).place
+        for rank in line_filter.select_ranks(ranks)
+    }
+    cursor_field = {"cursor": format_cursor(attempt, ends)} if query.follow else {}
+    if not query.first_error:
+        return _page(folder, attempt, ends, query, line_filter) | cursor_field
+
+    named = {(attempt, rank) for rank in blamed_ranks}
+    lines = merge.first_error(folder, [attempt], named, line_filter, min(query.tail, merge.AFTER_ERROR))
     return {"attempt": attempt, "ranks": ranks, "lines": lines, **cursor_field}
+
+
+def _page(folder: RunFolder, attempt: int, known: Positions, query: LogQuery, line_filter: Filter) -> dict[str, Any]:
+    ranks = files.ranks(folder, attempt)
+    # A log that has appeared since the previous page is at its start.
+    positions = {rank: known.get(rank, LogPosition()) for rank in line_filter.select_ranks(ranks)}
+    page = read_page(
+        folder, attempt, positions, line_filter, count=query.tail, most=MAX_SCAN_BYTES, backwards=not query.from_start
+    )
+
+    answer: dict[str, Any] = {"attempt": attempt, "ranks": ranks, "lines": page.lines}
+    reached = format_cursor(attempt, page.positions)
+    if page.has_more:
+        answer |= {"next_page": reached, "stopped_early": len(page.lines) < query.tail}
+    if query.follow and query.from_start:
+        answer["cursor"] = reached
+    return answer
 
 
 def _since(folder: RunFolder, query: LogQuery, line_filter: Filter) -> dict[str, Any]:

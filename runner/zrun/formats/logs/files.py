@@ -9,6 +9,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +27,8 @@ _COMPACT_ERROR_PATTERNS: Final = (b'"error","msg":', b'"critical","msg":')
 """What marks an error in the JSON that the agent writes. Long patterns are found faster than short ones."""
 _SPACED_ERROR_PATTERNS: Final = (b'"level": "error"', b'"level": "critical"')
 """The same for JSON with a space after each colon."""
+_DEEPEST: Final = 128
+"""The most levels of a line's objects and arrays. The API's serializer refuses more than about 250."""
 
 Line = dict[str, Any]
 Keep = Callable[[Line], bool]
@@ -75,9 +78,27 @@ def parse(raw: bytes) -> Line:
     """Parse a log line. Anything but a JSON object becomes a line with only `msg`."""
     try:
         value = json.loads(raw, parse_float=_number)
+        if len(raw) > 2 * _DEEPEST and isinstance(value, dict) and _is_too_deep(value):
+            value = _flatten(value)
     except (ValueError, RecursionError):
         value = None
     return value if isinstance(value, dict) else {"msg": raw.decode("utf-8", "replace")}
+
+
+def _is_too_deep(line: Line) -> bool:
+    level: list[Any] = [line]
+    for _ in range(_DEEPEST):
+        children = chain.from_iterable(item.values() if isinstance(item, dict) else item for item in level)
+        level = [child for child in children if isinstance(child, dict | list)]
+        if not level:
+            return False
+    return True
+
+
+def _flatten(line: Line) -> Line:
+    """Return the line with what the script has printed as text in `msg`."""
+    flat = {key: value for key, value in line.items() if not isinstance(value, dict | list)}
+    return flat | {"msg": json.dumps(line.get("fields", line), ensure_ascii=False)}
 
 
 def _number(text: str) -> float | str:
@@ -125,15 +146,13 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
             yield b"".join(reversed(pending))
 
 
-def tail(
-    path: Path, count: int | None, keep: Keep, *, oldest: str = "", end: int | None = None, most: int | None = None
-) -> list[Line]:
+def tail(path: Path, count: int | None, keep: Keep, *, oldest: str = "", end: int | None = None) -> list[Line]:
     """Return the last `count` lines that `keep` accepts, oldest first. With a `count` of None, return all of them.
 
-    Reading stops at a line whose timestamp is before `oldest`. `end` and `most` are as in `read_backwards`.
+    Reading stops at a line whose timestamp is before `oldest`. `end` is as in `read_backwards`.
     """
     lines: list[Line] = []
-    for raw in read_backwards(path, end, most):
+    for raw in read_backwards(path, end):
         if count is not None and len(lines) >= count:
             break
         line = parse(raw)

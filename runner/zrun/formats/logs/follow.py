@@ -17,6 +17,7 @@ from zrun.formats.logs.files import Line, parse
 from zrun.formats.logs.gap import NO_GAP, Gap, find_gap
 
 _BLOCK = 1 << 16
+_LARGEST_OFFSET = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +37,28 @@ class LogPosition:
     def of(cls, text: str) -> "LogPosition":
         """Parse the result of `text`. Raises ValueError."""
         offset, inode, *gap = (int(number) for number in text.split("."))
-        if len(gap) != 3 or min(offset, inode, *gap) < 0:
+        if len(gap) != 3 or min(offset, inode, *gap) < 0 or max(offset, *gap) > _LARGEST_OFFSET:
             raise ValueError(text)
         return cls(offset, inode, Gap(*gap))
+
+    def moved_to(self, physical_offset: int) -> "LogPosition":
+        return LogPosition(self.gap.to_logical(physical_offset), self.inode, self.gap)
+
+
+Positions = dict[int, LogPosition]
+"""By rank."""
+
+
+def format_cursor(attempt: int, positions: Positions) -> str:
+    """Encode the positions in an attempt's logs as `ATTEMPT,RANK:POSITION,RANK:POSITION,...`."""
+    return f"{attempt}," + ",".join(f"{rank}:{position.text()}" for rank, position in positions.items())
+
+
+def parse_cursor(cursor: str) -> tuple[int, Positions]:
+    """Parse the result of `format_cursor`. Raises ValueError."""
+    attempt, *parts = cursor.split(",")
+    pairs = (part.partition(":") for part in parts if part)
+    return int(attempt), {int(rank): LogPosition.of(position) for rank, _, position in pairs}
 
 
 class FileFollower:
@@ -78,9 +98,29 @@ class FileFollower:
             os.close(handle)
 
         complete_lines = data[: data.rfind(b"\n") + 1]
-        gap = self.place.gap
-        self.place = LogPosition(gap.to_logical(physical_start + len(complete_lines)), self.place.inode, gap)
+        self.place = self.place.moved_to(physical_start + len(complete_lines))
         return complete_lines
+
+    def read_raw_backwards(self, most: int) -> bytes:
+        """Return about `most` bytes of the lines before the position, and move the position to their start."""
+        try:
+            handle = open_plain(self._path)
+        except OSError:
+            return b""
+
+        try:
+            self._update_gap(handle)
+            gap = self.place.gap
+            # From within the removed range, the marker line comes next.
+            is_in_gap = self.end == gap.at < self.place.offset
+            end = min(gap.end if is_in_gap else self.end, os.fstat(handle).st_size)
+            start = _last_newline(handle, end - most)
+            data = os.pread(handle, end - start, start)
+        finally:
+            os.close(handle)
+
+        self.place = self.place.moved_to(start)
+        return data[: data.rfind(b"\n") + 1]
 
     def _update_gap(self, handle: int) -> None:
         """Look for the gap again if the file has been replaced, which shows in a new inode."""
@@ -99,7 +139,7 @@ class FileFollower:
             end = _last_newline(handle, os.fstat(handle).st_size)
         finally:
             os.close(handle)
-        self.place = LogPosition(self.place.gap.to_logical(end), self.place.inode, self.place.gap)
+        self.place = self.place.moved_to(end)
 
 
 def _last_newline(handle: int, size: int) -> int:

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 from zrun.core.run_dir import RunFolder
 from zrun.formats.logs import files as logs_files
 from zrun.formats.logs.files import LEVELS, Line
-from zrun.formats.logs.follow import FileFollower, LogPosition
+from zrun.formats.logs.follow import FileFollower, format_cursor, parse_cursor
 
 AFTER_ERROR: Final = 40
 """Lines shown from the first error on."""
@@ -77,11 +77,10 @@ def last_lines(
     wanted: Filter,
     count: int | None,
     follower: "Follower | None" = None,
-    most: int | None = None,
 ) -> list[Line]:
     """Return the last `count` matching lines, ordered by attempt and then by time.
 
-    Lines that `follower` will return are omitted, so that none is shown twice. `most` limits the bytes read per file.
+    Lines that `follower` will return are omitted, so that none is shown twice.
     """
     lines: list[Line] = []
     for attempt in reversed(attempts):
@@ -95,7 +94,6 @@ def last_lines(
                 remaining,
                 wanted.accepts_line,
                 oldest=wanted.earliest_timestamp,
-                most=most,
                 end=follower.begins_at(attempt, rank) if follower is not None else None,
             )
             for rank in wanted.select_ranks(logs_files.ranks(folder, attempt))
@@ -201,15 +199,13 @@ class Follower:
 
     @property
     def cursor(self) -> str:
-        """The read position as `ATTEMPT,RANK:POSITION,RANK:POSITION,...`, from which a new instance can resume."""
+        """The read position as text, from which a new instance can resume."""
         newest = max(self._files, default=0)
-        parts = [f"{rank}:{file.place.text()}" for rank, file in self._files.get(newest, {}).items()]
-        return f"{newest}," + ",".join(parts)
+        return format_cursor(newest, {rank: file.place for rank, file in self._files.get(newest, {}).items()})
 
     def _resume(self, cursor: str) -> None:
-        attempt, *parts = cursor.split(",")
-        files = self._files.setdefault(int(attempt), {})
-        for part in filter(None, parts):
-            rank, _, place = part.partition(":")
-            path = self._folder.rank_log(int(attempt), int(rank))
-            files[int(rank)] = FileFollower(path, place=LogPosition.of(place))
+        attempt, positions = parse_cursor(cursor)
+        self._files[attempt] = {
+            rank: FileFollower(self._folder.rank_log(attempt, rank), place=position)
+            for rank, position in positions.items()
+        }
