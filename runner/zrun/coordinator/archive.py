@@ -55,6 +55,7 @@ class ArchivedRun:
 
         # The replay has left the clock standing at the last journaled event. The charts may have later points.
         cluster.clock.continue_from(max(cluster.clock.now(), record.chart_series.newest().get("at_s") or 0.0))
+        record.views.restore_standstills()
 
         self._feed = DashboardFeed(cluster)
         self.app = FastAPI(openapi_url=None, redirect_slashes=False)

@@ -19,7 +19,7 @@ def sample_charts(cluster: Cluster, job: JobRecord) -> None:
     else:
         job.chart_series.sample(now, job.state.attempt, report.rows, report.accounts)
         if job.state.stage is Stage.RUNNING:
-            has_stood_still = job.state.attempt in job.views.standstill_watch.latest.spans
+            has_stood_still = job.state.attempt in job.views.standstill_watch.latest.stalled
             is_stalled = has_stood_still or job.event_summary.suspected is not None
             time_accounts = unpack_accounts(report.accounts).values()
             job.chart_series.sample_saves(now, job.state.attempt, time_accounts, is_stalled=is_stalled)

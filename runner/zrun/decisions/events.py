@@ -402,6 +402,8 @@ class CoordinatorStarted(_Event, frozen=True, tag="CoordinatorStarted"):
 
     release: str = ""
     """Its release, which has written the events from here on."""
+    missed_s: float = 0.0
+    """The wall time that the machine's clock has missed, because it continues from the previous event."""
 
 
 class StoredNode(msgspec.Struct, frozen=True):

@@ -123,3 +123,13 @@ def test_a_stop_after_that_request_stops_the_job():
 )
 def test_a_save_counts_unless_it_waits_for_the_suspect(rows, is_outside):
     assert Watch(ranks=2).named(rows).may_skip_save is is_outside
+
+
+@pytest.mark.parametrize("command", ["restart", "stop"])
+def test_the_wait_for_a_save_during_a_suspicion_counts_once(command):
+    play = running().given(After(100.0), verified(1, 100), After(2.0), suspects(1, blind_s=2.0, busy=True), After(8.0))
+    play.given(asks(command), After(60.0))
+    for events in ([], [heard("a", "idle", 1, step=100)]):
+        spent = time_by_cause(play.given(*events).job, play.now)
+        waited_s = spent["down" if command == "restart" else "stop"]
+        assert (spent["train"], spent["hang"], waited_s) == pytest.approx((100, 10, 60), abs=0.1)

@@ -16,6 +16,7 @@ from tests.decisions.playbook import (
     heard,
     killed,
     running,
+    started,
     suspects,
     verified,
 )
@@ -23,13 +24,14 @@ from tests.decisions.playbook import (
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
-from zrun.decisions.events import AttemptStarted, Suspended
+from zrun.decisions.events import AttemptStarted, ProtectionReported, Suspended
 from zrun.decisions.views.attempt_time import Pauses
 from zrun.decisions.views.dashboard import LiveReports, group_rank_exits, history_view, live_view, rank_rows
 from zrun.decisions.views.goodput import goodput, time_by_cause
 from zrun.decisions.views.rank_grid import MAX_UNHEALTHY, Cell, ranks_view
 from zrun.decisions.views.ranks import NodeRows, pace
-from zrun.decisions.views.standstill import Span, Standstill
+from zrun.decisions.views.standstill import LastProgress, Standstill
+from zrun.wire.report import Protection
 
 ALIVE = RowFlag.ALIVE | RowFlag.STEPPING
 
@@ -163,7 +165,6 @@ def test_the_incident_and_the_goodput_give_one_figure_for_the_repeated_steps(fau
     elif pause == "standstill":
         play.given(After(300.0))
 
-    stands_since = play.now - 300.0 * (pause == "standstill")
     if fault == "hang":
         play.given(After(2.0), suspects(1, blind_s=2.0))
         while play.job.incidents[0].suspicion:  # until the patience is over
@@ -171,7 +172,7 @@ def test_the_incident_and_the_goodput_give_one_figure_for_the_repeated_steps(fau
     else:
         play.given(ended("a", 1, killed(1, step=102)), heard("a", "failed", 1, step=101))
     if pause == "standstill":
-        pauses = Pauses(Standstill(spans={1: Span(stands_since, play.now - 1.0)}))
+        pauses = Pauses(Standstill(stalled={1: LastProgress(102, 100.0)}))
     play.given(After(4.0), heard("a", "idle", 1, step=101))
     goes_on(play, 2, 91).given(After(50.0), asks("stop"), After(6.0), heard("a", "idle", 2, step=141, stopped_at=141))
 
@@ -189,6 +190,16 @@ def test_steps_that_a_stop_without_a_save_has_lost_are_repeated_too() -> None:
     goes_on(play.given(asks("resume"), heard("a", "idle", 1)), 2, 80).given(After(50.0))
     spent = time_by_cause(play.job, play.now)
     assert (spent["again"], spent["train"]) == pytest.approx((20.0, 130.0), abs=0.1)
+
+
+@pytest.mark.parametrize(("has_loaded", "again_s"), [(False, 150.0), (True, 0.0)])
+def test_a_start_over_loses_the_steps_of_all_earlier_attempts(has_loaded: bool, again_s: float) -> None:
+    play = running().given(After(100.0), verified(1, 100), asks("restart"), heard("a", "idle", 1, step=100))
+    goes_on(play, 2, 100).given(After(50.0), verified(2, 150), asks("restart"), heard("a", "idle", 2, step=150))
+    protection = ProtectionReported(3, Protection(loop="plain", has_loaded=has_loaded))
+    play.given(heard("a", "running", 3), started(3, None), protection, After(30.0))
+    spent = time_by_cause(play.job, play.now)
+    assert (spent.get("again", 0.0), spent["train"]) == pytest.approx((again_s, 180.0 - again_s), abs=0.1)
 
 
 def test_an_attempt_that_only_lived_at_first_was_starting_until_its_first_step() -> None:

@@ -14,7 +14,8 @@ const CAUSES = [
 const MIN_SHOWN_S = 0.05;
 
 export function Goodput() {
-  const { spent: seconds, goodput } = now.value;
+  const { spent, goodput } = now.value;
+  const seconds = { train: 0, ...spent };
   const whole = Object.values(seconds).reduce((sum, one) => sum + one, 0) || 1;
   const shown = CAUSES.filter(([name]) => (name === "train" && goodput !== null) || seconds[name] >= MIN_SHOWN_S);
   return html`<section class="card goodput"><header><h2>Goodput</h2><b class="big">${share(goodput)}</b></header>

@@ -86,6 +86,7 @@ class EventPipeline:
         """The number of events processed, including replayed ones."""
         self.on_decided: Callable[[str | None], None] = lambda _job: None
         """Called after each new event, so that the loop can set its timer to the job's new deadline."""
+        self.last_replayed: Entry | None = None
         self.replay_check = ReplayCheck()
         """Knows what the replayed events of another release prove."""
         self._commit_waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -95,6 +96,7 @@ class EventPipeline:
     def replay(self, entry: Entry) -> None:
         """Apply a journal entry during replay, without sending anything."""
         self.committed_n = entry.n
+        self.last_replayed = entry
         self.replay_check.note(entry.job, entry.event, entry.at)
         for job, actions in self._decide(entry):
             self._run_actions(job, entry, actions, live=False)

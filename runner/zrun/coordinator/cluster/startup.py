@@ -5,7 +5,7 @@ event, `finish_replay`, and `begin`.
 """
 
 from zrun.coordinator.cluster.cluster import Cluster
-from zrun.coordinator.jobs.record import JobRecord
+from zrun.coordinator.jobs.record import JobRecord, parse_timestamp
 from zrun.coordinator.jobs.saved_state import SavedState
 from zrun.coordinator.journal.log import Entry
 from zrun.coordinator.nodes.table import NodeEntry
@@ -55,10 +55,20 @@ def begin(cluster: Cluster) -> None:
         _restore_allocation(cluster, job)
         _expect_nodes(cluster, job)
         job.views.restore_from_verdict(job.run_files.read_verdict())
+        job.views.restore_standstills()
         # Do not recreate the folder of a finished run that the user has deleted.
         if not (job.state.has_ended and job.run_files.is_folder_deleted):
             job.run_files.write_verdict()
-    cluster.emit(None, CoordinatorStarted(RELEASE))
+    cluster.emit(None, CoordinatorStarted(RELEASE, _missed_s(cluster)))
+
+
+def _missed_s(cluster: Cluster) -> float:
+    """Return by how much the machine's clock has fallen behind the wall clock since the previous coordinator ran."""
+    entry = cluster.pipeline.last_replayed
+    if entry is None:
+        return 0.0
+    wall_s = cluster.wall_clock() - parse_timestamp(entry.wall_timestamp)
+    return round(max(0.0, wall_s - (cluster.clock.now() - entry.at)), 3)
 
 
 def _restore_facts(cluster: Cluster) -> None:

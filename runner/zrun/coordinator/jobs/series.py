@@ -9,7 +9,7 @@ import math
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +25,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.views.save_time import SaveTime
 from zrun.decisions.views.schema import LossStatus
+from zrun.decisions.views.standstill import LastProgress, ProgressByAttempt
 from zrun.formats.metrics.points import MAX_CHARTS, Points, Summary
 from zrun.migrations.series import upgrade_series
 from zrun.wire.metrics import ChartData, LastLoss
@@ -55,6 +56,9 @@ class Series:
         self._file_writer = file_writer
 
         self.save_time = SaveTime()
+        self.stalled: ProgressByAttempt = {}
+        self.running: ProgressByAttempt = {}
+        """These two are the StandstillWatch's. They are stored for the goodput, and are not served."""
         self.speed_meter = SpeedMeter()
         self._steps = Points()
         self._usage = Points(FIRST_EVERY_S)
@@ -151,6 +155,14 @@ class Series:
         if self.save_time.seconds is not before:  # `look` replaces the dict whenever a value changes
             self._note_change()
 
+    def keep_progress(self, stalled: ProgressByAttempt, running: ProgressByAttempt) -> None:
+        """Store the attempts' last progress. The begin or the end of a standstill is written at the next `save`."""
+        if stalled != self.stalled:
+            self._file_written_at = -math.inf
+        self._is_file_outdated |= (stalled, running) != (self.stalled, self.running)
+        self.stalled = stalled
+        self.running = running
+
     def add_time(self, now: float, attempt: int, spent: Account) -> None:
         """Add what an average rank has spent since the previous call."""
         self._time.add(now, attempt, spent)
@@ -184,7 +196,8 @@ class Series:
         if self._is_file_outdated and (over or now - self._file_written_at >= SAVE_EVERY_S):
             self._file_written_at = now
             self._is_file_outdated = False
-            text = json.dumps(stamp(self.to_dict()), separators=(",", ":"))
+            progress = {"stalled": _encode_progress(self.stalled), "running": _encode_progress(self.running)}
+            text = json.dumps(stamp(self.to_dict() | progress), separators=(",", ":"))
             self._file_writer.put(self._folder.root, self._folder.root / FILE, text)
 
     def to_dict(self) -> dict[str, Any]:
@@ -253,16 +266,27 @@ class Series:
             has_uncharted_metrics = bool(stored["omitted"])
             saving_by_attempt = stored["saving_by_attempt"]
             save_time = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving_by_attempt.items()})
+            stalled, running = (_decode_progress(stored.get(name, {})) for name in ("stalled", "running"))
             if loss is not None and newest is not None:
                 self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))
         except _INVALID:
             return  # missing or invalid
 
         self.save_time = save_time
+        self.stalled = stalled
+        self.running = running
         self._steps = steps
         self._usage = usage
         self._has_uncharted_metrics = has_uncharted_metrics
         self._charted_metrics = {name for point in steps.ordered() for name in point.values} - {_STEP_TIME}
+
+
+def _encode_progress(by_attempt: ProgressByAttempt) -> dict[str, Any]:
+    return {str(attempt): asdict(progress) for attempt, progress in by_attempt.items()}
+
+
+def _decode_progress(stored: dict[str, Any]) -> ProgressByAttempt:
+    return {int(attempt): LastProgress(int(last["step"]), float(last["running_s"])) for attempt, last in stored.items()}
 
 
 def read_loss(folder: RunFolder) -> LossStatus | None:

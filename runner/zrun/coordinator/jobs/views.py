@@ -96,7 +96,15 @@ class JobViews:
             )
             for node_entry in nodes
         ]
-        self.standstill_watch.look(job, now, motion(blocks), self.chart_series.speed_meter.steps_per_s)
+        watch = self.standstill_watch
+        has_rows = any(block.rows for block in blocks)
+        watch.look(job, now, motion(blocks), self.chart_series.speed_meter.steps_per_s, has_rows)
+        self.chart_series.keep_progress(watch.latest.stalled, watch.running)
+
+    def restore_standstills(self) -> None:
+        """Continue from what an earlier coordinator has stored, so that its restart does not change the goodput."""
+        series = self.chart_series
+        self.standstill_watch.restore(self._job, self._clock.now(), series.stalled, series.running)
 
     def status(self) -> JobStatus:
         now = self._clock.now()

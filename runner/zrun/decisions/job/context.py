@@ -47,10 +47,14 @@ class EventContext:
 
     def attribute_time(self, stage: Stage) -> None:
         """Add the time since `job.stage_since` to the total of `stage`, and start the next interval now."""
-        self.job.in_stage[stage] = self.job.in_stage.get(stage, 0.0) + self.now - self.job.stage_since
-        if stage is Stage.RUNNING and self.job.latest_attempt is not None:
-            self.job.latest_attempt.running_s += self.now - self.job.stage_since
-        self.job.stage_since = self.now
+        job = self.job
+        seconds = job.current_stage_s(self.now)
+        job.in_stage[stage] = job.in_stage.get(stage, 0.0) + seconds
+        if stage is Stage.RUNNING and job.latest_attempt is not None:
+            job.latest_attempt.running_s += seconds
+        job.missed_s += job.stage_missed_s
+        job.stage_missed_s = 0.0
+        job.stage_since = self.now
 
     def set_reason(self, reason: str, code: ReasonCode | None = None) -> None:
         """Change the job's reason without changing its stage."""

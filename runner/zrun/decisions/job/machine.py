@@ -246,6 +246,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
         case DurationOver():
             stop.handle_time_limit(context)
         case CoordinatorStarted():
+            context.job.stage_missed_s += event.missed_s
             silence.await_reports(context)
             await_missing_nodes(context)
         case FactsRestored():

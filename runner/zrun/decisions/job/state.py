@@ -410,6 +410,8 @@ class Incident:
     """The hang detector's latest report."""
     stood_s: float = 0.0
     """Seconds from the suspicion until it was acted on."""
+    suspected_after_s: float | None = None
+    """The attempt's time in RUNNING when the suspicion came. Only views use it."""
     patience_left_s: float | None = None
     """The remaining patience, paused while the suspect is busy."""
     plan: str = ""
@@ -637,6 +639,10 @@ class Job:
     stage_since: float = 0.0
     in_stage: dict[Stage, float] = field(default_factory=dict)
     """Seconds spent in each stage, up to `stage_since`."""
+    missed_s: float = 0.0
+    """The part of `in_stage` that the machine's clock has missed at restarts of the coordinator. Only views use it."""
+    stage_missed_s: float = 0.0
+    """What that clock has missed since `stage_since`."""
     reason: str = "not submitted yet"
     reason_code: ReasonCode | None = None
 
@@ -779,6 +785,15 @@ class Job:
     def latest_attempt(self) -> AttemptRecord | None:
         """The latest attempt, which may have ended."""
         return self.attempts[-1] if self.attempts else None
+
+    def current_stage_s(self, now: float) -> float:
+        """Return the wall time since `stage_since`."""
+        return now - self.stage_since + self.stage_missed_s
+
+    def running_s(self, attempt: AttemptRecord, now: float) -> float:
+        """Return the attempt's wall time in RUNNING up to `now`."""
+        is_running = self.stage is Stage.RUNNING and attempt is self.latest_attempt
+        return attempt.running_s + (max(0.0, self.current_stage_s(now)) if is_running else 0.0)
 
     def find_attempt(self, number: int) -> AttemptRecord | None:
         return next((attempt for attempt in reversed(self.attempts) if attempt.number == number), None)

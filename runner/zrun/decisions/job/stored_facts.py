@@ -24,6 +24,8 @@ _STAGES: Final = {state: stage for stage, state in PUBLIC_STATE.items()} | {JobS
 
 def restore_facts(context: EventContext, event: FactsRestored) -> None:
     job = context.job
+    if job.has_ended:
+        job.stage_missed_s = 0.0  # the time since a job's end counts only once it is resumed
     context.attribute_time(job.stage)
     job.stage = _STAGES[event.state]
     context.set_reason(event.reason, event.reason_code)

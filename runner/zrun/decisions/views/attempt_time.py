@@ -1,17 +1,16 @@
 """Says how much of an attempt's time in RUNNING went into steps, for the goodput and for an incident's cost alike.
 
-Time without progress has two sources, of which the longer counts for each attempt. A hang's incident has the time until
-its detection (`detected_s`) and the wait after that (`stood_s`). A *standstill* is a span without progress that
-standstill.py has seen, even if no hang was suspected.
+Time without progress has two sources, of which the longer counts for each attempt: a hang's incident, and a
+*standstill* that standstill.py has seen, even if no hang was suspected. Both begin at a point of the attempt's own time
+in RUNNING, and last for the rest of it. So they never include the time of another stage, such as the wait for a save.
 """
 
 from typing import Final, NamedTuple
 
 from zrun.core.states import FaultClass
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
-from zrun.decisions.transitions import Stage
 from zrun.decisions.views.save_time import NO_SAVES, SaveSeconds
-from zrun.decisions.views.standstill import ADVANCING, EVERY_S, Standstill
+from zrun.decisions.views.standstill import ADVANCING, Standstill
 
 
 class Pauses(NamedTuple):
@@ -47,33 +46,30 @@ def repeated_s(incident: Incident, failed_attempt: AttemptRecord, trained_s: flo
 
 def hung_by_attempt(job: Job, end: float, standstill: Standstill) -> dict[int, float]:
     """Return how long each attempt has stood still while the job was RUNNING. Its hang and its standstill overlap."""
-    hung: dict[int, float] = {}
-    for incident in job.incidents:
-        hung[incident.attempt] = hung.get(incident.attempt, 0.0) + _hung_s(job, incident, end)
-
-    for number, span in standstill.spans.items():
+    stalls = [(incident.attempt, _hung_after_s(job, incident)) for incident in job.incidents]
+    for number, progress in standstill.stalled.items():
         attempt = job.find_attempt(number)
         # An attempt that has finished was only quiet at its end.
-        if attempt is None or not has_steps(attempt) or attempt.outcome == "finished":
-            continue
-        is_still_running = attempt is job.latest_attempt and job.stage is Stage.RUNNING
-        # The job was last seen RUNNING at `span.until`, and has left that stage within one sampling interval (EVERY_S).
-        until = end if is_still_running else min(attempt.ended_at or end, span.until + EVERY_S)
-        hung[number] = max(hung.get(number, 0.0), until - span.since)
+        if attempt is not None and has_steps(attempt) and attempt.outcome != "finished":
+            stalls.append((number, progress.running_s))
+
+    hung: dict[int, float] = {}
+    for number, after_s in stalls:
+        if after_s is not None and (attempt := job.find_attempt(number)) is not None:
+            hung[number] = max(hung.get(number, 0.0), job.running_s(attempt, end) - max(0.0, after_s))
     return hung
 
 
-def _hung_s(job: Job, incident: Incident, end: float) -> float:
-    """Return the time lost to a hang; zero for a false alarm."""
-    undetected_s = incident.detected_s or 0.0
-    # A confirmed fault is no longer a `suspicion`. It counts here only if it is a hang.
-    if not incident.suspicion:
-        return undetected_s + incident.stood_s if incident.fault is FaultClass.HANG else 0.0
-    # The hang is still suspected, so it lasts until now.
-    if incident.closed_at is None:
-        return undetected_s + end - incident.opened_at
-    # The suspicion is closed: either the attempt was cut short while it stood (unresolved), or it was a false alarm.
-    return undetected_s + incident.closed_at - incident.opened_at if is_unresolved(job, incident) else 0.0
+def _hung_after_s(job: Job, incident: Incident) -> float | None:
+    """Return for how long the attempt had been RUNNING when this hang began; None if the incident is no hang."""
+    # A closed suspicion was a false alarm, unless the attempt was cut short while it stood.
+    is_hang = incident.open or is_unresolved(job, incident) if incident.suspicion else incident.fault is FaultClass.HANG
+    attempt = job.find_attempt(incident.attempt)
+    if not is_hang or attempt is None:
+        return None
+    # A hang that was never a suspicion has ended its attempt at once.
+    noticed_after_s = attempt.running_s if incident.suspected_after_s is None else incident.suspected_after_s
+    return noticed_after_s - (incident.detected_s or 0.0)
 
 
 def is_unresolved(job: Job, incident: Incident) -> bool:

@@ -1,16 +1,17 @@
 """Computes a job's goodput and breaks its time down by cause.
 
-Goodput is the share of the time since submission that went into steps that were not lost. The job records its time in
-each stage. Hangs, saves and steps that a restart had to repeat are then subtracted from the time in RUNNING.
+Goodput is the share of the wall time since submission that went into steps that were not lost. The job records its
+time in each stage. Hangs, saves and steps that a restart had to repeat are then subtracted from the time in RUNNING.
 
 For example, an attempt starts for 20 s, and runs 100 steps in 100 s. It fails, and 10 s later the next one continues
 from step 80, for 70 s. Of these 200 s, 80 + 70 were productive, so the goodput is 0.75.
 """
 
-from itertools import islice
+import math
 from typing import Final
 
-from zrun.decisions.job.state import Job
+from zrun.decisions.job.recovery.saved_work import has_lost_work
+from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses, has_steps, hung_by_attempt, repeated_s, training_s
 
@@ -34,7 +35,7 @@ _OVER: Final = "over"
 def goodput(job: Job, now: float, pauses: Pauses = NO_PAUSES) -> float | None:
     """Return the productive fraction of the time since submission, or None before the first step."""
     end = job.ended_at if job.ended_at is not None else now
-    total_s = end - job.submitted_at
+    total_s = end - job.submitted_at + job.missed_s + (0.0 if job.has_ended else job.stage_missed_s)
     if total_s <= 0 or not any(map(has_steps, job.attempts)):
         return None
     return round(min(1.0, _split_time(job, end, pauses)["train"] / total_s), 4)
@@ -54,21 +55,21 @@ def time_by_cause(job: Job, now: float, pauses: Pauses = NO_PAUSES) -> dict[str,
 def _split_time(job: Job, end: float, pauses: Pauses) -> dict[str, float]:
     spent = _in_stages(job, end)
     hung = hung_by_attempt(job, end, pauses.standstill)
-    lost_s = [
-        _lost_s(job, index, training_s(attempt, hung, pauses.saves))
-        for index, attempt in enumerate(job.attempts[:-1])
-        if has_steps(attempt)
-    ]
-
-    # So far, "train" is all the time in RUNNING. Each of these causes takes its part out of that.
-    for cause, seconds in (
-        ("hang", sum(hung.values())),
-        ("unseen", _unseen_s(job, end)),
-        ("save", sum(pauses.saves.get(attempt.number, 0.0) for attempt in job.attempts)),
-        ("again", sum(lost_s)),
-    ):
-        spent[cause] = min(spent["train"], max(0.0, seconds))
-        spent["train"] -= spent[cause]
+    # So far, "train" is all the time in RUNNING. Each attempt gives up parts of its own time, and never more than that.
+    kept_step = math.inf
+    for attempt in reversed(job.attempts):
+        left_s = job.running_s(attempt, end)
+        for cause, seconds in (
+            ("hang", hung.get(attempt.number, 0.0)),
+            ("unseen", 0.0 if has_steps(attempt) else left_s),
+            ("save", pauses.saves.get(attempt.number, 0.0)),
+            ("again", _lost_s(job, attempt, kept_step, training_s(attempt, hung, pauses.saves))),
+        ):
+            part_s = max(0.0, min(seconds, left_s, spent["train"]))
+            spent[cause] += part_s
+            spent["train"] -= part_s
+            left_s -= part_s
+        kept_step = min(kept_step, _starting_step(job, attempt))
     return spent
 
 
@@ -78,30 +79,29 @@ def _in_stages(job: Job, end: float) -> dict[str, float]:
     for stage, seconds in job.in_stage.items():
         spent[_CAUSE.get(stage, _OVER)] += seconds
     if not job.has_ended:
-        spent[_CAUSE[job.stage]] += max(0.0, end - job.stage_since)
+        spent[_CAUSE[job.stage]] += max(0.0, job.current_stage_s(end))
     return spent
 
 
-def _unseen_s(job: Job, end: float) -> float:
-    """Return the running time of the attempts in which zrun has seen no step."""
-    seconds = sum(attempt.running_s for attempt in job.attempts if not has_steps(attempt))
-    if job.stage is Stage.RUNNING and job.latest_attempt is not None and not has_steps(job.latest_attempt):
-        seconds += end - job.stage_since
-    return seconds
+def _starting_step(job: Job, attempt: AttemptRecord) -> float:
+    """Return the step from which the attempt has continued, or inf if that is unknown."""
+    if attempt.started_over or (has_steps(attempt) and has_lost_work(job, attempt)):
+        return 0
+    return math.inf if attempt.resumed_step is None else attempt.resumed_step
 
 
-def _lost_s(job: Job, index: int, trained_s: float) -> float:
-    """Return the time of an ended attempt's steps that were not kept. If its incident gives that, it is the same."""
-    attempt = job.attempts[index]
-    if attempt.incident and (seconds := repeated_s(job.incidents[attempt.incident - 1], attempt, trained_s)):
-        return seconds
-
-    # Steps are also lost without such an incident, as by a stop without a save, or by a resume from an older step.
-    steps = attempt.completed - ((attempt.first_step or 1) - 1)
-    if steps <= 0:
+def _lost_s(job: Job, attempt: AttemptRecord, kept_step: float, trained_s: float) -> float:
+    """Return the time of an attempt's steps after `kept_step`, the lowest from which a later attempt has continued."""
+    if attempt is job.latest_attempt:
         return 0.0
-    # The first later attempt with a known starting point shows how many steps were kept. Without one, all were.
-    later_attempts = islice(job.attempts, index + 1, None)
-    starting_steps = (0 if later.started_over else later.resumed_step for later in later_attempts)
-    resumed_step = next((step for step in starting_steps if step is not None), attempt.completed)
-    return trained_s * max(0.0, min(1.0, (attempt.completed - resumed_step) / steps))
+    before_first_step = (attempt.first_step or 1) - 1
+    if kept_step <= before_first_step:
+        return trained_s
+
+    # Steps are also lost without an incident, as by a stop without a save, or by a resume from an older step.
+    steps = attempt.completed - before_first_step
+    lost_s = trained_s * max(0.0, attempt.completed - kept_step) / steps if steps > 0 else 0.0
+    if not attempt.incident:
+        return lost_s
+    # The incident's figure is a little higher, unless a still later attempt has gone further back.
+    return max(lost_s, repeated_s(job.incidents[attempt.incident - 1], attempt, trained_s) or 0.0)

@@ -38,11 +38,14 @@ class Motion:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
-    """The period for which an attempt has stood still. `until` is the last look at which the job was RUNNING."""
+class LastProgress:
+    """An attempt's step at its last progress, and its time in RUNNING by then, which survives a change of clock."""
 
-    since: float
-    until: float
+    step: int
+    running_s: float
+
+
+ProgressByAttempt = Mapping[int, LastProgress]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +58,8 @@ class Standstill:
     """Set once the next step is overdue, which it also is during a long evaluation."""
     no_progress_since: float | None = None
     """Set once all ranks are stalled."""
-    spans: Mapping[int, Span] = field(default_factory=dict)
-    """The standstill of each attempt that has not recovered from one, by attempt number. Goodput omits this time."""
+    stalled: ProgressByAttempt = field(default_factory=dict)
+    """The attempts that have not recovered from a standstill. Goodput omits their time since the last progress."""
 
 
 ADVANCING: Final = Standstill()
@@ -70,30 +73,50 @@ class StandstillWatch:
     """The coordinator passes `look` the ranks' motion whenever that is due, and all views of the job read `latest`.
 
     A standstill is dated back to the last progress, and is forgotten at the next one: a pause counts as a slow step.
-    One that lasts until its attempt ends stays as a span, or the goodput would jump up at that end. Nothing is
-    journaled, so a new coordinator finds a current standstill again, but not the earlier spans.
+    One that lasts until its attempt ends stays in `stalled`, or the goodput would jump up at that end. Nothing is
+    journaled: the coordinator stores `stalled` and `running`, and its successor passes them to `restore`.
     """
 
     def __init__(self) -> None:
         self.latest = ADVANCING
         """Replaced as a whole, because Prometheus reads it from another thread."""
+        self.running: ProgressByAttempt = {}
+        """The last progress of the attempt that is RUNNING, if any, even if it advances."""
+        self._is_assumed = False
+        """The running attempt is in `stalled` only because this coordinator has not seen its ranks yet."""
         self._looked_at = -math.inf
         self._attempt_and_step = (0, 0)
         """The latest that were seen. That step began at `_stepped_at`."""
         self._stepped_at = 0.0
+
+    def restore(self, job: Job, now: float, stalled: ProgressByAttempt, running: ProgressByAttempt) -> None:
+        """Continue from an earlier coordinator. Until the ranks report, nothing shows that they have trained since."""
+        attempt = job.latest_attempt
+        if job.stage is Stage.RUNNING and attempt is not None and attempt.number not in stalled:
+            journaled = LastProgress(attempt.completed, job.running_s(attempt, now))
+            stalled = {**stalled, attempt.number: running.get(attempt.number, journaled)}
+        self._is_assumed = job.stage is Stage.RUNNING
+        self.latest = Standstill(stalled=stalled)
 
     def is_due(self, now: float, nodes: int) -> bool:
         advances = self.latest.no_step_since is None and self.latest.no_progress_since is None
         every_s = LARGE_EVERY_S if advances and nodes >= LARGE_NODES else EVERY_S
         return now - self._looked_at >= every_s
 
-    def look(self, job: Job, now: float, motion: Motion | None, steps_per_s: float | None) -> None:
+    def look(self, job: Job, now: float, motion: Motion | None, steps_per_s: float | None, has_rows: bool) -> None:
         """Update `latest`. `motion` is None if no rank runs, or if one is not watched."""
         self._looked_at = now
         previous = self.latest
-        if motion is None:
-            self.latest = Standstill(spans=previous.spans)
+        stalled = dict(previous.stalled)
+        is_running = job.stage is Stage.RUNNING
+        self.running = {}
+        if motion is None or job.latest_attempt is None:
+            if self._is_assumed and is_running and has_rows:  # the ranks are there, but their progress is unknown
+                self._is_assumed = False
+                stalled.pop(job.attempt, None)
+            self.latest = Standstill(stalled=stalled)
             return
+        self._is_assumed = False
 
         has_new_step = (job.attempt, motion.step) != self._attempt_and_step
         if has_new_step:
@@ -109,15 +132,23 @@ class StandstillWatch:
         # Until a step has been timed, nobody knows when the next is due.
         is_step_overdue = bool(motion.step_s) and now - self._stepped_at >= limit_s
 
-        spans = dict(previous.spans)
-        is_running = job.stage is Stage.RUNNING
-        if is_running and no_progress_since is not None:
-            # Only the part of the standstill since the job entered RUNNING counts.
-            spans[job.attempt] = Span(max(no_progress_since, job.stage_since), now)
-        elif is_running or has_new_step:
-            # The attempt has recovered. Outside RUNNING only a new step shows that, since ending ranks also move.
-            spans.pop(job.attempt, None)
-        self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, spans)
+        known = stalled.pop(job.attempt, None)
+        if known is not None and _lasts(known, motion, is_quiet=no_progress_since is not None, is_running=is_running):
+            stalled[job.attempt] = known
+        elif is_running:
+            # Only the part of a standstill since the job entered RUNNING counts.
+            quiet_s = min(motion.since_progress_s, job.current_stage_s(now))
+            self.running = {job.attempt: LastProgress(motion.step, job.running_s(job.latest_attempt, now) - quiet_s)}
+            if no_progress_since is not None:
+                stalled |= self.running
+        self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, stalled)
+
+
+def _lasts(known: LastProgress, motion: Motion, *, is_quiet: bool, is_running: bool) -> bool:
+    """Return whether the standstill since `known` goes on."""
+    if is_running:
+        return is_quiet and motion.step <= known.step
+    return is_quiet or motion.step <= known.step  # ending ranks also move, so only a new step shows a recovery
 
 
 def _limit_s(motion: Motion, steps_per_s: float | None) -> float:

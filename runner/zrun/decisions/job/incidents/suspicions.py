@@ -49,6 +49,8 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
     if incident is None:
         incident = context.open_incident(FaultClass.HANG, event.roll_call, suspicion=True)
         incident.detected_s = event.blind_s  # how long the ranks have shown no progress
+        if job.latest_attempt is not None:
+            incident.suspected_after_s = job.running_s(job.latest_attempt, context.now)
     incident.suspected = event
     # An event has `paths` if the ranks have run different code.
     incident.set_headline(summarize_paths(event.paths, event) if event.paths else with_source_lines(event))

@@ -1,0 +1,140 @@
+"""The goodput's parts add up to the wall time, whatever happens to a job and to its coordinator."""
+
+import random
+from dataclasses import replace
+
+import pytest
+from tests.simulation.shared import SimulatedCluster, rows
+
+from zrun.core.ipc.rows import pack_rows, unpack_rows
+from zrun.decisions.views.goodput import goodput, time_by_cause
+from zrun.decisions.views.standstill import EVERY_S, SHORTEST_S
+from zrun.spec.job import Watchdog
+
+UNNOTICED_S = SHORTEST_S + 2 * EVERY_S
+"""A shorter silence counts as training until it is known to be a standstill."""
+
+
+class Run:
+    """A job on one node, whose rank reports once a second."""
+
+    def __init__(self, sim, *, is_watched=False):
+        self.sim = sim
+        self.node = sim.nodes["n1"]
+        self.submitted_unix = sim.wall
+        self.id = sim.submit("toy", watchdog=Watchdog(enabled=is_watched)).id
+        self.step = 5
+        self.stepped_unix = sim.wall
+        self.ended_unix = None
+        sim.passes(8.0)
+
+    @property
+    def job(self):
+        return self.sim.cluster.jobs[self.id]
+
+    def spent(self):
+        return time_by_cause(self.job.state, self.sim.cluster.clock.now(), self.job.views.pauses)
+
+    def goodput(self):
+        return goodput(self.job.state, self.sim.cluster.clock.now(), self.job.views.pauses)
+
+    def passes(self, seconds, *, trains=False):
+        for _ in range(seconds):
+            if trains and self.id in self.node.plans:
+                self.step += 10
+                self.stepped_unix = self.sim.wall
+            row = replace(unpack_rows(rows(self.step, 0))[0], progress_age_s=self.sim.wall - self.stepped_unix)
+            self.node.says[self.id] = {"rows": pack_rows([row])} if self.id in self.node.plans else {}
+            self.sim.passes(1.0)
+            self.ended_unix = (self.ended_unix or self.sim.wall) if self.job.state.has_ended else None
+        return self
+
+    def restart_coordinator(self, down_s=0.0, *, is_killed=False):
+        if not is_killed:
+            self.job.chart_series.save(self.sim.cluster.clock.now(), over=True)
+        self.sim.file_writer.drain(600.0)
+        self.sim.now += down_s
+        self.sim.wall += down_s
+        self.sim.coordinator_begins()
+        return self
+
+
+def differences(before, after):
+    return {cause: after.get(cause, 0.0) - before.get(cause, 0.0) for cause in before | after}
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_the_parts_are_the_wall_time_whatever_happens(tmp_path, seed):
+    chance = random.Random(seed)
+    with SimulatedCluster(tmp_path, 1) as sim:
+        run = Run(sim, is_watched=bool(seed % 2)).passes(10, trains=True)
+        trained_s = run.spent()["train"]
+        for _ in range(16):
+            what = chance.choice(["train", "train", "stand", "restart", "stop", "agent", "coordinator", "coordinator"])
+            step_and_attempt = (run.step, run.job.state.attempt)
+            is_step_unseen = sim.wall - run.stepped_unix <= 2 * EVERY_S
+            if what == "coordinator":
+                before = run.spent()
+                down_s = chance.choice([0.0, 30.0])
+                changes = differences(before, run.restart_coordinator(down_s).spent())
+                if run.job.state.has_ended:
+                    assert not any(changes.values())
+                assert sum(changes.values()) == pytest.approx(0.0 if run.job.state.has_ended else down_s, abs=0.01)
+                # Only a silence that was still too short to be noticed may move, and never into the training.
+                assert -UNNOTICED_S <= changes.pop("train", 0.0) <= 0.01
+                assert min(changes.values()) >= -0.01
+            elif run.job.state.has_ended and what != "stand":
+                sim.tell(run.job, "resume")
+            elif what in {"restart", "stop"}:
+                sim.tell(run.job, what)
+            elif what == "agent" and run.node.on:
+                run.node.dies()
+            elif what == "agent":
+                run.node.comes_back(rebooted=True)
+            run.passes(chance.choice([1, 3, 20]), trains=what == "train")
+
+            spent = run.spent()
+            wall_s = (run.ended_unix or sim.wall) - run.submitted_unix
+            assert min(spent.values()) >= 0
+            assert sum(spent.values()) == pytest.approx(wall_s, abs=1.0 if run.ended_unix else 0.01)
+            assert run.goodput() == pytest.approx(spent.get("train", 0.0) / sum(spent.values()), abs=1e-3)
+            if not is_step_unseen and step_and_attempt == (run.step, run.job.state.attempt):
+                assert spent.get("train", 0.0) <= trained_s + UNNOTICED_S
+            else:
+                trained_s = spent.get("train", 0.0)
+
+
+@pytest.fixture
+def run(tmp_path):
+    with SimulatedCluster(tmp_path, 1) as sim:
+        yield Run(sim).passes(60, trains=True)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_dead_agent_costs_the_same_after_each_restart_of_the_coordinator(run, is_killed):
+    run.node.dies()
+    before = run.passes(120).spent()
+    assert before["hang"] == pytest.approx(120, abs=2)
+    assert run.restart_coordinator(is_killed=is_killed).spent() == pytest.approx(before, abs=0.01)
+
+    run.node.comes_back(rebooted=True)
+    run.passes(30, trains=True).sim.tell(run.job, "stop")
+    final = run.passes(10).job.views.verdict()["goodput"]
+    assert run.restart_coordinator(3600.0, is_killed=is_killed).job.views.verdict()["goodput"] == final < 0.5
+
+
+def test_a_job_that_trains_on_without_its_coordinator_loses_nothing(run):
+    before = run.spent()
+    changes = differences(before, run.restart_coordinator(30.0, is_killed=True).passes(3, trains=True).spent())
+    assert changes == pytest.approx(dict.fromkeys(before, 0.0) | {"train": 33.0}, abs=0.01)
+
+
+@pytest.mark.parametrize("has_series", [True, False])
+def test_a_job_that_died_with_its_coordinator_has_not_trained_since(run, has_series):
+    trained_s = run.spent()["train"]
+    run.node.dies(noticed=False)
+    run.sim.file_writer.drain(600.0)
+    if not has_series:
+        (run.job.folder.root / "series.json").unlink()
+    spent = run.restart_coordinator(3600.0, is_killed=True).passes(30).spent()
+    assert trained_s - 12 <= spent["train"] <= trained_s

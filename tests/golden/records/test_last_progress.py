@@ -1,0 +1,18 @@
+"""The attempts' last progress in series.json, from which a new coordinator continues the goodput."""
+
+from zrun.coordinator.jobs.series import Series
+from zrun.core.run_dir import RunFolder
+from zrun.decisions.views.standstill import LastProgress
+
+STORED = """{
+    "every_s": 1.0, "steps_per_point": 1, "saving_s": 0.0, "saving_by_attempt": {},
+    "columns": {"step": [], "step_s": [], "attempt": [], "at_s": []},
+    "usage": null, "time": null, "loss": null, "omitted": false,
+    "stalled": {"1": {"step": 120, "running_s": 61.5}}, "running": {"2": {"step": 300, "running_s": 90.25}}
+}"""
+
+
+def test_the_last_progress_is_read(tmp_path):
+    (tmp_path / "series.json").write_text(STORED)
+    series = Series(RunFolder(tmp_path), None)
+    assert (series.stalled, series.running) == ({1: LastProgress(120, 61.5)}, {2: LastProgress(300, 90.25)})
