@@ -2,11 +2,12 @@
 
 import math
 import re
+from contextlib import closing
 
 from axe_playwright_python.sync_playwright import Axe
 from msgspec import structs
 from playwright.sync_api import expect
-from tests.dashboard.stage import spec_of, submit
+from tests.dashboard.stage import Show, spec_of, submit
 
 from zrun.formats.metrics.points import Point, Summary
 from zrun.wire.frames import encode
@@ -23,6 +24,17 @@ HIGHEST_INK = """(canvas) => {
   return 1;
 }"""
 """How far from the top the curve's violet begins."""
+
+
+def test_the_page_has_the_loss_of_zrun_status_and_not_the_mean(open_page, tmp_path):
+    with closing(Show(tmp_path)) as show:  # of its own, since no later test could report a newer loss
+        show.begin()
+        points = [Point(1, 900_000, 0.0, {"loss": Summary.of_all([1.25, 3.0])})]
+        data = ChartData(show.job, 1, points, LastLoss(900_000, "loss", 1.25, rank=2))
+        show.nodes[0].socket.send(encode(Lines([], 0, [data])))
+        page = open_page(show, f"#/{show.job}")
+        expect(page.locator(".strip figcaption").first).to_have_text("loss 1.25 at step 900,000, from rank 2")
+        page.close()
 
 
 def test_a_diverged_run_cannot_pass_for_a_healthy_one(show, open_page, tmp_path):
@@ -42,7 +54,7 @@ def test_a_diverged_run_cannot_pass_for_a_healthy_one(show, open_page, tmp_path)
     page = open_page(show, f"#/{show.job}")
     expect(page.locator(".notes")).to_contain_text("loss became nan at step 3900 on rank 2.")
     expect(page.locator(".notes code")).to_have_text(f"zrun resume {show.job} --step 3800")
-    expect(page.locator(".strip figcaption").first).to_have_text("loss not finite at step 4,000")
+    expect(page.locator(".strip figcaption").first).to_have_text("loss not finite at step 4,000, from rank 0")
 
     page.get_by_role("link", name="Enlarge loss").click()
     page.get_by_label("smoothing").fill("0.9")

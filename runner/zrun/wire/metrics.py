@@ -65,7 +65,6 @@ class LastLoss(msgspec.Struct, frozen=True):
     name: str
     value: float
     rank: int = 0
-    """A loss that is read back from `series.json` has the default, because that file stores no rank."""
 
     def replaces(self, other: "LastLoss | None") -> bool:
         """Whether to show this loss instead of `other`, from the same attempt.

@@ -192,6 +192,15 @@ def test_status_during_a_restart_does_not_contradict_itself(make_run, coordinato
     ]
 
 
+@pytest.mark.parametrize(("ranks", "note"), [(1, ""), (2, " (from rank 1)")])
+def test_status_has_the_loss_under_any_name_and_says_whose_it_is(make_run, capsys, ranks, note):
+    loss = {"name": "train_loss", "step": 9, "value": 1.25, "rank": ranks - 1}
+    nodes = [{"ranks": [{"rank": rank} for rank in range(ranks)]}]
+    make_run("gpt2-0000aa", state="FAILED", step=9, loss=loss, nodes=nodes)
+    main(["status"])
+    assert f"  step 9  train_loss 1.25{note}\n" in capsys.readouterr().out
+
+
 def test_status_of_an_ended_job_has_its_last_loss_and_no_time_that_runs_on(make_run, capsys):
     loss = {"name": "loss", "step": 9, "value": 1.25}
     make_run("gpt2-0000aa", state="FAILED", step=9, loss=loss, nodes=[{"ranks": [{"age_s": 1.8}]}])

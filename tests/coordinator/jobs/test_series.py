@@ -105,9 +105,9 @@ def test_extremes_and_rare_values_survive_downsampling_and_a_restart(tmp_path: P
     assert min(present("loss:min").values()) == -5
     assert present("accuracy") == {step // width: step / 10_000 for step in range(1000, 10_001, 1000)}
     assert sum(present("loss:non_finite").values()) == 100
-    assert read_loss(RunFolder(tmp_path)) == again.loss == {"name": "loss", "step": 10_000, "value": "nan"}
+    assert read_loss(RunFolder(tmp_path)) == again.loss == {"name": "loss", "step": 10_000, "value": "nan", "rank": 0}
     report(again, 9001, attempt=2, loss=1.5)
-    assert again.loss == {"name": "loss", "step": 9001, "value": 1.5}
+    assert again.loss == {"name": "loss", "step": 9001, "value": 1.5, "rank": 0}
 
 
 def test_ranks_meet_in_one_point_and_the_latest_values_are_not_repeated(

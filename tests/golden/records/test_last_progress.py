@@ -1,6 +1,6 @@
 """The attempts' last progress in series.json, from which a new coordinator continues the goodput."""
 
-from zrun.coordinator.jobs.series import Series
+from zrun.coordinator.jobs.series import Series, read_loss
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.standstill import LastProgress
 
@@ -10,6 +10,12 @@ STORED = """{
     "usage": null, "time": null, "loss": null, "omitted": false,
     "stalled": {"1": {"step": 120, "running_s": 61.5}}, "running": {"2": {"step": 300, "running_s": 90.25}}
 }"""
+
+
+def test_the_loss_is_read_with_its_rank(tmp_path):
+    loss = '{"name": "loss", "step": 300, "value": 1.25, "rank": 3}'
+    (tmp_path / "series.json").write_text(STORED.replace('"loss": null', f'"loss": {loss}'))
+    assert read_loss(RunFolder(tmp_path)) == {"name": "loss", "step": 300, "value": 1.25, "rank": 3}
 
 
 def test_the_last_progress_is_read(tmp_path):

@@ -28,7 +28,7 @@ function Strip({ chart, scale }) {
   const plot = useRef();
   const now = useRef();
   const [cursor, setCursor] = useState(null);
-  const { columns, job } = series.value;
+  const { columns, job, loss } = series.value;
   const points = pointsOf(series.value[chart.table], chart.name, false, 0);
   const markers = [
     ...jobHistory.value.incidents.map((incident) => ({ x: incident.opened_at_s })),
@@ -53,14 +53,21 @@ function Strip({ chart, scale }) {
     if (u.width !== scale.width) u.setSize({ width: scale.width, height: HEIGHT });
     u.setData(line(points));
   }, [series.value, jobHistory.value, scale.width, scale.from, scale.to]);
-  return html`<figure class="strip"><figcaption>${chart.label} <${Reading} point=${points[cursor] ?? points.at(-1)} format=${chart.format} /></figcaption>
+  const isLastLoss = chart.id === loss?.name && !points[cursor];
+  return html`<figure class="strip"><figcaption>${chart.label} ${isLastLoss ? html`<${LastLoss} loss=${loss} />` : html`<${Reading} point=${points[cursor] ?? points.at(-1)} format=${chart.format} isReported=${!chart.measured} />`}</figcaption>
     <a class="enlarge" href=${`${address(job, "charts")}?metric=${encodeURIComponent(chart.id)}`} aria-label=${`Enlarge ${chart.label}`}>Enlarge</a><div ref=${box}></div></figure>`;
 }
 
+/** The loss that `zrun status` and the list of jobs show. It is one rank's, while the curve is the mean of all. */
+function LastLoss({ loss }) {
+  const value = typeof loss.value === "string" ? html`<b class="bad">not finite</b>` : html`<b>${number(loss.value)}</b>`;
+  return html`${value} at step ${number(loss.step)}${loss.rank !== undefined && `, from rank ${loss.rank}`}`;
+}
+
 /** A value always comes with its step, so that an old one cannot pass for the current one. */
-function Reading({ point, format }) {
+function Reading({ point, format, isReported }) {
   const range = point.low < point.high && format(point.low) !== format(point.high) ? ` (${format(point.low)} to ${format(point.high)})` : "";
-  return html`${point.nonFinite ? html`<b class="bad">not finite</b>` : html`<b>${point.y === null ? "–" : format(point.y)}</b>${range}`}${point.step !== undefined && ` at step ${number(point.step)}`}`;
+  return html`${point.nonFinite ? html`<b class="bad">not finite</b>` : html`${isReported && range && "mean "}<b>${point.y === null ? "–" : format(point.y)}</b>${range}`}${point.step !== undefined && ` at step ${number(point.step)}`}`;
 }
 
 function plotOptions(chart, now, onCursor) {

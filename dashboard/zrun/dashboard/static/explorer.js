@@ -75,7 +75,7 @@ export function Explorer() {
     <${Plot} key=${[chart.id, byStep, log, other?.value?.job].join()} chart=${chart} curves=${curves} smoothing=${smoothing} labels=${[job, otherJob]} markers=${markers} range=${[from, to]} log=${log} byStep=${byStep}
       formatX=${formatX} formatY=${chart.id === "step_s" ? (seconds) => `${number(seconds)} s` : chart.format} onZoom=${zoomTo} onReset=${() => setZoom(null)} />
     <p class="dim caption">${byStep ? "Steps" : "Time"} ${formatX(from)} to ${formatX(to)}. ${resolution}Drag to zoom.
-      ${curves.flat().some(({ low, high }) => low < high) && " The band spans the lowest and highest values."}
+      ${curves.flat().some(({ low, high }) => low < high) && " The line is the mean over a point's ranks and samples. The band spans the lowest and highest values."}
       ${smoothing > 0 && ` Smoothed by ${smoothing}.`}
       ${nonFinite && ` Red marks values that are not finite, the first by step ${number(nonFinite.step)}.`}
       ${omitted && html` Some metrics have no chart; <code>zrun metrics</code> exports them all.`}

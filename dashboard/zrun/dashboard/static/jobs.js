@@ -57,7 +57,7 @@ function Row({ job, command, measured }) {
     <td class="why" title=${plain(job.reason)}><p>${plain(job.reason)}</p>${job.no_progress_s > 0 && html`<p class="bad">no progress for ${span(job.no_progress_s)}</p>`}${job.bad_loss && html`<p class="bad">${plain(job.bad_loss)}</p>`}</td>
     <td class="done"><small>${job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? `step ${number(job.step)}` : "–"}</small>
       ${part !== null && html`<progress max="1" value=${part} aria-label=${`${job.name}: steps done`}></progress>`}</td>
-    <td class=${`num wide${typeof job.loss?.value === "string" ? " bad" : ""}`} title=${job.loss && `${job.loss.name} at step ${number(job.loss.step)}`}>${number(job.loss?.value)}</td>
+    <td class=${`num wide${typeof job.loss?.value === "string" ? " bad" : ""}`} title=${job.loss && `${job.loss.name} at step ${number(job.loss.step)}${job.loss.rank === undefined ? "" : `, from rank ${job.loss.rank}`}`}>${number(job.loss?.value)}</td>
     <td class="num wide">${span(job.duration_s)}</td><td class="num wide">${job.attempt || "–"}</td><td class="num wide">${job.incidents || "–"}</td>
     ${measured && html`<td class="num wide">${job.disk_bytes ? `${job.disk_exact ? "" : "≥ "}${size(job.disk_bytes)}` : "–"}</td>`}
     <td class="num wide">${ago(job.submitted)}</td></tr>`;

@@ -4,7 +4,7 @@ import sys
 import time
 from typing import Final, TextIO
 
-from zrun.cli.output.console import format_duration
+from zrun.cli.output.console import format_duration, one_line
 from zrun.core.states import FINAL
 from zrun.decisions.views.account import BUSY_PAUSE_S, describe_overdue, is_advancing
 from zrun.decisions.views.schema import JobStatus
@@ -85,26 +85,32 @@ def format_speed(rate: float) -> str:
     return f"{float(f'{rate:.3g}'):g} steps/s" if rate >= 1 else f"{format_duration(1 / rate)} per step"
 
 
-def _format_loss(status: JobStatus, name: str) -> str:
+def _format_loss(status: JobStatus, name: str, *, names_rank: bool) -> str:
     """Name the loss's own step: the current one has no loss yet, and a framework logs only every so many."""
     loss = status.get("loss")
     if loss is None or loss["name"] != name:
         return f"{name} {status['metrics'][name]:.4g}"
-    text = f"{name} {float(loss['value']):.4g}"
-    if status["state"] in FINAL and loss["step"] == status["step"]:
-        return text
-    return f"{text} (step {loss['step']})"
+    notes = [] if status["state"] in FINAL and loss["step"] == status["step"] else [f"step {loss['step']}"]
+    if names_rank and "rank" in loss and sum(len(node["ranks"]) for node in status["nodes"]) != 1:
+        notes.append(f"from rank {loss['rank']}")
+    text = f"{one_line(name)} {float(loss['value']):.4g}"
+    return f"{text} ({', '.join(notes)})" if notes else text
 
 
-def format_progress(status: JobStatus) -> str:
-    """`step 120/2000  loss 2.312 (step 119)  19.6 steps/s  ETA 1m 35s`."""
+def format_progress(status: JobStatus, *, is_detailed: bool = False) -> str:
+    """`step 120/2000  loss 2.312 (step 119)  19.6 steps/s  ETA 1m 35s`.
+
+    With `is_detailed`, it has the loss that the dashboard shows, whatever its name, and says which rank's that is.
+    """
     step = status["step"]
     total = status["total_steps"] or 0
     metrics = status["metrics"]
     rate = status["steps_per_s"]
     parts = [f"step {step}/{total}" if total else f"step {step}"]
     losses = [name for name in ("loss", "eval_loss") if isinstance(metrics.get(name), int | float)]
-    parts += [_format_loss(status, name) for name in losses]
+    if is_detailed and (loss := status.get("loss")) is not None and loss["name"] not in losses:
+        losses.insert(0, loss["name"])
+    parts += [_format_loss(status, name, names_rank=is_detailed) for name in losses]
     # During a hang or a restart, the last speed and its ETA would mislead.
     advancing = is_advancing(status, status["incidents"])
     if advancing and isinstance(metrics.get("tokens_s"), int | float):

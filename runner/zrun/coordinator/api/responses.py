@@ -13,8 +13,8 @@ from zrun.decisions.views.schema import (
     JobHistory,
     JobStatus,
     JobSummary,
+    LastLossStatus,
     LiveStatus,
-    LossStatus,
     PlacedRank,
     StallStatus,
 )
@@ -252,7 +252,7 @@ class TimeSeries(TypedDict):
     columns: dict[str, list[float | None]]
     usage: dict[str, list[float | None]]
     time: NotRequired[dict[str, Any]]
-    loss: LossStatus | None
+    loss: LastLossStatus | None
     omitted: bool
 
 

@@ -24,7 +24,7 @@ from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.views.save_time import SaveTime
-from zrun.decisions.views.schema import LossStatus
+from zrun.decisions.views.schema import LastLossStatus
 from zrun.decisions.views.standstill import LastProgress, ProgressByAttempt
 from zrun.formats.metrics.points import MAX_CHARTS, Points, Summary
 from zrun.migrations.series import upgrade_series
@@ -37,6 +37,7 @@ FIRST_EVERY_S: Final = 1.0
 """The interval of usage samples. At first each gets its own point, until the table has to merge them."""
 SAVE_EVERY_S: Final = 10.0
 _STEP_TIME: Final = "step_s"
+_UNKNOWN_RANK: Final = -1
 _INVALID: Final = (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError)
 
 
@@ -86,16 +87,19 @@ class Series:
         return self._usage.width
 
     @property
-    def loss(self) -> LossStatus | None:
+    def loss(self) -> LastLossStatus | None:
         """The newest loss."""
         if self._loss is None:
             return None
         _, loss = self._loss
-        return {
+        view: LastLossStatus = {
             "name": loss.name,
             "step": loss.step,
             "value": loss.value if math.isfinite(loss.value) else str(loss.value),
         }
+        if loss.rank != _UNKNOWN_RANK:
+            view["rank"] = loss.rank
+        return view
 
     def add_reported(self, now: float, data: ChartData) -> None:
         """Add the chart data that an agent has sent. `now` is on the clock of the job's state machine."""
@@ -268,7 +272,9 @@ class Series:
             save_time = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving_by_attempt.items()})
             stalled, running = (_decode_progress(stored.get(name, {})) for name in ("stalled", "running"))
             if loss is not None and newest is not None:
-                self._loss = (newest.attempt, LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"])))
+                rank = int(loss.get("rank", _UNKNOWN_RANK))
+                last_loss = LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"]), rank)
+                self._loss = (newest.attempt, last_loss)
         except _INVALID:
             return  # missing or invalid
 
@@ -289,7 +295,7 @@ def _decode_progress(stored: dict[str, Any]) -> ProgressByAttempt:
     return {int(attempt): LastProgress(int(last["step"]), float(last["running_s"])) for attempt, last in stored.items()}
 
 
-def read_loss(folder: RunFolder) -> LossStatus | None:
+def read_loss(folder: RunFolder) -> LastLossStatus | None:
     """Return the newest loss in a run's file, if it has one."""
     try:
         return _stored_loss(upgrade_series(json.loads((folder.root / FILE).read_text())))
@@ -297,7 +303,12 @@ def read_loss(folder: RunFolder) -> LossStatus | None:
         return None
 
 
-def _stored_loss(stored: dict[str, Any]) -> LossStatus | None:
+def _stored_loss(stored: dict[str, Any]) -> LastLossStatus | None:
     """Return the newest loss in the contents of a file."""
     loss = stored["loss"]
-    return {"name": loss["name"], "step": loss["step"], "value": loss["value"]} if loss else None
+    if not loss:
+        return None
+    view: LastLossStatus = {"name": loss["name"], "step": loss["step"], "value": loss["value"]}
+    if "rank" in loss:
+        view["rank"] = loss["rank"]
+    return view

@@ -459,6 +459,12 @@ class LossStatus(TypedDict):
     value: float | str
 
 
+class LastLossStatus(LossStatus):
+    """The newest loss of one rank, and no mean over the ranks. Runs of earlier releases have not stored its `rank`."""
+
+    rank: NotRequired[int]
+
+
 class HealthySaveStatus(TypedDict):
     """The script's own last save before a non-finite loss, where it is now."""
 
@@ -504,7 +510,7 @@ class JobSummary(JobProgress):
     run_dir: str
     command: NotRequired[str]
     duration_s: NotRequired[float | None]
-    loss: NotRequired[LossStatus | None]
+    loss: NotRequired[LastLossStatus | None]
     bad_loss: NotRequired[str | None]
 
 
@@ -547,7 +553,7 @@ class JobVerdict(JobProgress):
     """What was measured in the first steps, such as `step_s` and `peak_bytes`."""
     save_failures: list[SaveFailure]
     submitted: str | None
-    loss: NotRequired[LossStatus | None]
+    loss: NotRequired[LastLossStatus | None]
 
 
 class StallStatus(TypedDict):

@@ -114,11 +114,7 @@ def _title(view: StatusView) -> str:
 
 
 def _progress(view: StatusView) -> list[str]:
-    """Format the progress line. A finished job has no current metrics, so its last loss takes their place."""
-    if view["state"] in FINAL and (loss := view["loss"]) is not None:
-        view = view.copy()
-        view["metrics"] = {loss["name"]: loss["value"], **view["metrics"]}
-    return [format_progress(view)] if view["step"] else []
+    return [format_progress(view, is_detailed=True)] if view["step"] else []
 
 
 def _stall(view: StatusView) -> list[str]:
