@@ -10,8 +10,9 @@ import json
 import os
 import pwd
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
+from itertools import count
 from typing import Any, Final, Self
 from urllib.parse import quote, urlencode
 
@@ -22,6 +23,7 @@ from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, U
 TAKEOVER_S: Final = 8.0
 """How long to wait for a follower coordinator to take over."""
 RETRY_DELAY_S: Final = 0.2
+_JOBS_PER_PAGE: Final = 200
 
 _Outcome = Response | TransportError
 
@@ -71,7 +73,8 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Send a request and return the decoded JSON, or the text of a non-JSON response."""
-        query = urlencode({key: _to_text(value) for key, value in (params or {}).items() if value is not None})
+        texts = {key: _to_text(value) for key, value in (params or {}).items() if value is not None}
+        query = urlencode(texts, errors="surrogateescape")  # an argument may not be valid UTF-8
         target = f"{path}?{query}" if query else path
         content = None if body is None else json.dumps(body)  # ASCII: environment values may not be valid UTF-8
         all_headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
@@ -150,10 +153,20 @@ class Client:
             return False
         return True
 
-    def jobs(self) -> list[dict[str, Any]]:
-        """Return all jobs, newest first."""
-        jobs: list[dict[str, Any]] = self.call("GET", "/api/jobs")["jobs"]
-        return jobs
+    def jobs(self, **filters: str | None) -> list[dict[str, Any]]:
+        """Return all jobs that pass the `filters` of GET /api/jobs, newest first."""
+        return list(self.iter_jobs(**filters))
+
+    def iter_jobs(self, **filters: str | None) -> Iterator[dict[str, Any]]:
+        """Like `jobs`, but request each page only when it is reached."""
+        seen: set[str] = set()
+        for skip in count(0, _JOBS_PER_PAGE):
+            page = self.call("GET", "/api/jobs", params={"limit": _JOBS_PER_PAGE, "skip": skip, **filters})
+            # A submission between two requests shifts the pages, so that a job comes twice.
+            yield from (job for job in page["jobs"] if job["job"] not in seen)
+            seen.update(job["job"] for job in page["jobs"])
+            if len(page["jobs"]) < _JOBS_PER_PAGE:
+                return
 
     def status(self, job: str) -> dict[str, Any]:
         status: dict[str, Any] = self.call("GET", f"/api/jobs/{quote(job, safe='')}")

@@ -13,6 +13,7 @@ import os
 import socket
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -319,7 +320,7 @@ def find(job: str | None, coordinator: str | None = None) -> Target:
         with connect(address) as client:
             runs = [
                 _ListedRun(str(listed["job"]), str(listed["name"]), str(listed.get("run_dir") or ""), address)
-                for listed in client.jobs()
+                for listed in islice(client.iter_jobs(matching=job), 1 if job is None else None)
             ]
         return _choose(job, runs)
 

@@ -115,7 +115,7 @@ class Commands:
 
         folder = _checked_folder(run_dir)
         job_id = str(folder.job)
-        if job_id in self.cluster.jobs:
+        if job_id in self.cluster.jobs or job_id in self.cluster.evicted.by_id:
             raise ConflictError(f"{job_id} was already submitted", f"zrun status {job_id}")
 
         await asyncio.to_thread(_write_folder, folder, spec)

@@ -17,7 +17,11 @@ from zrun.coordinator.jobs.saved_state import AFTER_END_S, EVENTS_PER_SAVE, deco
 from zrun.coordinator.journal.log import Journal, StateRow
 
 MAX_JOBS: Final = 1000
-"""Above this number of jobs in memory, finished ones are evicted."""
+"""Above this number of jobs in the working set, finished ones are evicted (cluster/evicted.py)."""
+KEEP_FOUND_S: Final = 60.0
+"""A job is not evicted for this long after a lookup, because the request may still be using its record."""
+_EVICTIONS_PER_SWEEP: Final = 50
+"""After a restart, all jobs are in the working set, and evicting them at once would stall the coordinator."""
 _shape = functools.cache(schema_hash)
 
 
@@ -32,7 +36,7 @@ def rebuild(cluster: Cluster, journal: Journal) -> None:
         saved_states = []
 
     for event_number, saved_state in saved_states:
-        startup.restore_job(cluster, event_number, saved_state)
+        cluster.restore(event_number, saved_state)
 
     if cluster.scheduler.is_multi_job:
         # This coordinator serves many jobs, so a damaged event must cost only the jobs that it concerns.
@@ -62,13 +66,17 @@ def save_due_states(cluster: Cluster, journal: Journal) -> None:
 
 
 def evict_old_jobs(cluster: Cluster) -> None:
-    """Evict the oldest finished jobs above the limit. They remain in the journal and their run directories."""
+    """Evict the oldest finished jobs above the limit."""
     too_many = max(0, len(cluster.jobs) - MAX_JOBS)
+    found_before = cluster.clock.now() - KEEP_FOUND_S
     # A job can go once it has ended, its saved state is up to date, and no node has an order for it.
     evictable_jobs = (
-        job.id
+        job
         for job in cluster.jobs.values()
-        if job.state.has_ended and not job.events_since_save and cluster.order_book.is_job_released(job.id)
+        if job.state.has_ended
+        and not job.events_since_save
+        and job.found_at <= found_before
+        and cluster.order_book.is_job_released(job.id)
     )
-    for job in list(islice(evictable_jobs, too_many)):
-        cluster.forget(job)
+    for job in list(islice(evictable_jobs, min(too_many, _EVICTIONS_PER_SWEEP))):
+        cluster.evict(job)

@@ -10,7 +10,7 @@ from zrun.client.stored import read_state
 from zrun.core import env
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL
+from zrun.core.states import FINAL, JobState
 from zrun.core.strings.formatting import format_list
 
 _SEARCHED_RUNS: Final = 100
@@ -34,7 +34,7 @@ def announce_choice(job: str | None, target: Target, coordinator: str | None = N
 
 def _list_on_coordinator(address: str) -> list[str]:
     with connect(address) as client:
-        return [str(listed["job"]) for listed in client.jobs() if listed["state"] not in FINAL]
+        return [str(listed["job"]) for listed in client.jobs(state=",".join(sorted(set(JobState) - FINAL)))]
 
 
 def _list_local() -> list[str]:

@@ -59,7 +59,10 @@ def create_api(gateway: Gateway, commands: Commands, changes: ChangeFeed, router
     app.add_middleware(limit_body)
     # Responses to viewers, whose token is read-only, must not show what looks like a credential in a job's command.
     app.add_middleware(
-        hide_secrets, secrets=lambda: frozenset().union(*(job.guessed_secrets for job in cluster.jobs.values()))
+        hide_secrets,
+        secrets=lambda: frozenset(cluster.evicted.guessed_secrets).union(
+            *(job.guessed_secrets for job in cluster.jobs.values())
+        ),
     )
 
     for router in routers:

@@ -62,6 +62,8 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. Other
         jobs get `line` (JobSummary) events when they change.
         """
+        for name in job or ():
+            cluster.find(name)  # restores an evicted job
         is_past_first_batch = not cluster.jobs  # with no jobs there is no initial batch to skip
         return EventStream(
             events(set(job or ()), request.scope[STILL_AUTHORIZED], is_past_first_batch=is_past_first_batch)

@@ -25,6 +25,7 @@ from zrun.coordinator.api.responses import (
     StackCapture,
     StatusResponse,
 )
+from zrun.coordinator.cluster.listing import select_jobs, summarize_page
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs import logs
 from zrun.coordinator.jobs.record import JobRecord
@@ -34,7 +35,7 @@ from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_timestamp
 from zrun.core.strings.text import escape_surrogates
-from zrun.decisions.views.job_list import MAX_FILTER_LENGTH, matches
+from zrun.decisions.views.job_list import MAX_FILTER_LENGTH
 from zrun.decisions.views.schema import JobDescription
 from zrun.formats.batches.lookup import look_up
 from zrun.formats.checkpoint.directory import scan
@@ -74,17 +75,19 @@ def job_queries_router(cluster: ClusterState) -> APIRouter:
         limit: Annotated[int, Query(ge=1, le=1000)] = 200,
         skip: Annotated[int, Query(ge=0, le=LARGEST_NUMBER)] = 0,
         q: Annotated[str, Query(max_length=MAX_FILTER_LENGTH)] = "",
+        name: str | None = None,
+        state: Annotated[str, Query(max_length=MAX_FILTER_LENGTH)] = "",
+        matching: str | None = None,
     ) -> JobList:
-        """List jobs, newest first. `total` counts all that match.
+        """List jobs, newest first. `total` counts all that match, and `skip` reaches the older ones.
 
-        Each word of `q` must occur in the job's id, name, state or command.
+        Each word of `q` must occur in the job's id, name, state or command. `name` is a whole name, and `state` a list
+        such as `FAILED,STOPPED`. `matching` selects the job with that id, or else the newest with that name, or else
+        all whose ids begin so.
         """
-        newest = [
-            job
-            for job in reversed(list(cluster.jobs.values()))
-            if not q or matches(q, [job.id, job.spec.name, job.state.state, job.command])
-        ]
-        return {"jobs": [job.summary() for job in newest[skip : skip + limit]], "total": len(newest)}
+        states = state.upper().split(",") if state else []
+        groups = select_jobs(cluster, matching=matching, name=name, states=states, words=q)
+        return {"jobs": summarize_page(groups, skip, limit), "total": sum(map(len, groups))}
 
     @router.get("/{job}")
     async def status(record: JobRecord = requested_job) -> StatusResponse:

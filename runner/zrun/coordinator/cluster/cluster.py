@@ -56,8 +56,7 @@ class Cluster(ClusterState):
         *,
         counted: bool = True,
     ) -> None:
-        super().__init__(clock, silence, log, peer_keys)
-        self.file_writer = file_writer
+        super().__init__(file_writer, clock, silence, log, peer_keys)
         self.write_queue = WriteQueue()
         self.scheduler = Scheduler(self, counted=counted)
         self.wall_clock: Callable[[], float] = time.time

@@ -1,29 +1,16 @@
 """Brings a new Cluster to the state that its journal records, when a coordinator starts.
 
-The calls come in this order: `restore_job` for each job that has a saved state, `Cluster.replay` for each remaining
-event, `finish_replay`, and `begin`.
+The calls come in this order: `Cluster.restore` for each job that has a saved state, `Cluster.replay` for each
+remaining event, `finish_replay`, and `begin`.
 """
 
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord, parse_timestamp
-from zrun.coordinator.jobs.saved_state import SavedState
-from zrun.coordinator.journal.log import Entry
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.release import RELEASE
 from zrun.decisions.events import CoordinatorStarted
 from zrun.decisions.job.membership.nodes import occupied_nodes
 from zrun.migrations.replay import ReplayCheck
-
-
-def restore_job(cluster: Cluster, n: int, saved_state: SavedState) -> None:
-    """Restore a job from its saved state at event `n`; its earlier events are not replayed."""
-    # Recreate the journal entry of the job's submission, from which `environments.open` builds its record.
-    number, at, wall = saved_state.opened
-    entry = Entry(number, saved_state.submitted.job, at, wall, saved_state.submitted)
-    job = cluster.environments.open(entry, cluster.file_writer, cluster.node_table, cluster.clock, saved_state)
-    job.restored_event_number = job.last_event_number = n
-    cluster.jobs[job.id] = job
-    cluster.update_live(job)
 
 
 def finish_replay(cluster: Cluster, last_n: int) -> None:
@@ -34,7 +21,7 @@ def finish_replay(cluster: Cluster, last_n: int) -> None:
 
 
 def _sort_jobs(cluster: Cluster) -> None:
-    cluster.jobs = dict(sorted(cluster.jobs.items(), key=lambda pair: pair[1].submission_stamp))
+    cluster.sort_jobs()
     cluster.unfinished_jobs = {name: job for name, job in cluster.jobs.items() if name in cluster.unfinished_jobs}
 
 

@@ -98,6 +98,8 @@ class JobRecord:
         """Event number of the saved state that this job was restored from."""
         self.events_since_save = 0
         """The number of events since the last `saved_state`."""
+        self.found_at = -math.inf
+        """When a request last looked the job up."""
 
         self._submitted_spec = spec_from_dict(submitted.spec)
         self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))

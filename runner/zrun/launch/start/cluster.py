@@ -56,7 +56,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
     """
     spec = job_file.spec
     with connect(address, timeout_s=30.0) as client:
-        namesakes = [status for status in client.jobs() if status["name"] == spec.name]
+        namesakes = [status for status in client.jobs(name=spec.name) if status["name"] == spec.name]
         earlier_runs = [ClusterRun(RunFolder(Path(str(status["run_dir"]))), job_file, status) for status in namesakes]
         # Leave out the runs that were dropped because they turned out to repeat another run's training.
         earlier_runs = [run for run in earlier_runs if not other_runs.read_match(run.folder)]

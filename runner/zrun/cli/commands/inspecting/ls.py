@@ -81,7 +81,7 @@ def ls(
     wanted_labels = dict(parse_label(text) for text in labels)
     wanted_states = _parse_states(state) if state else set()
     earliest_start = time.time() - parse_age(since) if since else 0.0
-    all_rows = _list_remote(address, earliest_start) if address else _list_local(earliest_start)
+    all_rows = _list_remote(address, earliest_start, wanted_states) if address else _list_local(earliest_start)
     # These are generators, so that only as many jobs are asked for their status as it takes to fill the list.
     labelled = (
         row if as_json else _as_shown(row) for row in all_rows if wanted_labels.items() <= row["labels"].items()
@@ -125,12 +125,13 @@ def _list_local(earliest_start: float) -> Iterator[dict[str, Any]]:
             yield _row(entry.job, entry.name, status, str(entry.dir), entry.started)
 
 
-def _list_remote(address: str, earliest_start: float) -> Iterator[dict[str, Any]]:
+def _list_remote(address: str, earliest_start: float, states: set[str]) -> Iterator[dict[str, Any]]:
     with connect(address) as client:
-        jobs = [decode(_ListedJob, job) for job in client.jobs()]
-    for job in jobs:
-        started = datetime.fromisoformat(job["submitted"]).timestamp() if job["submitted"] else None
-        if (started or 0.0) >= earliest_start:
+        for listed in client.iter_jobs(state=",".join(sorted(states))):
+            job = decode(_ListedJob, listed)
+            started = datetime.fromisoformat(job["submitted"]).timestamp() if job["submitted"] else None
+            if (started or 0.0) < earliest_start:
+                return  # the remaining jobs are older still
             status = decode_status({**job, "live": job["state"] not in FINAL})  # its coordinator just responded
             row = _row(job["job"], job["name"], status, job["run_dir"], started)
             yield row | {"command": job["command"] or row["command"], "labels": job["labels"] or row["labels"]}
