@@ -2,23 +2,64 @@
 
 import click
 
-from zrun.cli.commands.job_command import job_command, whole_job_command
-from zrun.cli.options import parse_duration
+from zrun.cli.commands.job_choice import announce_choice
+from zrun.cli.commands.job_command import job_command
+from zrun.cli.options import complete_job, coordinator_option, json_option, parse_duration
 from zrun.cli.output import console
 from zrun.client.job import Job
-from zrun.client.lookup import Target, as_shown
-from zrun.core.errors import UsageError
+from zrun.client.lookup import Target, as_shown, find
+from zrun.core.errors import UsageError, ZrunError
 from zrun.core.states import FINAL
 from zrun.launch.stop_requests import can_save
 
 
-@whole_job_command
+@click.command()
+@click.argument("jobs", nargs=-1, metavar="[JOB]...", shell_complete=complete_job)
 @click.option("--now", is_flag=True, help="Stop immediately, without saving a checkpoint.")
-def stop(target: Target, now: bool, as_json: bool) -> int:
-    """Save a checkpoint at the next safe point of all ranks, then stop JOB.
+@coordinator_option
+@json_option
+def stop(jobs: tuple[str, ...], now: bool, coordinator: str | None, as_json: bool) -> int:
+    """Save a checkpoint at the next safe point of all ranks, then stop each JOB.
 
-    Returns immediately. Use `zrun wait` to wait until the job has stopped. A job in Slurm's queue is cancelled.
+    Returns immediately; `zrun wait` waits for the end. A job in Slurm's queue is cancelled.
     """
+    if len(jobs) > 1:
+        return _stop_several(jobs, coordinator, now=now, as_json=as_json)
+
+    argument = jobs[0] if jobs else None
+    target = find(argument, coordinator)
+    announce_choice(argument, target, coordinator)
+    job = _stop(target, now=now)
+    if as_json:
+        console.put_json(job.status().raw)
+    return 0
+
+
+def _stop_several(jobs: tuple[str, ...], coordinator: str | None, *, now: bool, as_json: bool) -> int:
+    """Stop none if an argument is wrong. Otherwise try each job, and return the exit code of the first failure."""
+    targets = {target.job: target for target in (find(job, coordinator) for job in jobs)}
+    for target in targets.values():
+        target.check_chosen()
+
+    statuses = []
+    exit_code = 0
+    for target in targets.values():
+        try:
+            job = _stop(target, now=now)
+            if as_json:
+                statuses.append(job.status().raw)
+        except ZrunError as error:
+            console.say(f"zrun: cannot stop {target.job}: {str(error).removeprefix(f'{target.job}: ')}")
+            if error.hint:
+                console.say(f"  {error.hint}")
+            exit_code = exit_code or error.exit_code
+    if as_json:
+        console.put_json(statuses)
+    return exit_code
+
+
+def _stop(target: Target, *, now: bool) -> Job:
+    """Request the stop, and say what happens."""
     job = Job(target)
     status_before = target.status()
     if now:
@@ -37,9 +78,7 @@ def stop(target: Target, now: bool, as_json: bool) -> int:
         console.say(f"zrun: stopped {job.id}; Slurm job {job.slurm_id} does not continue it")
     else:
         console.say(f"zrun: stopping {job.id} through its run directory, because its coordinator does not answer")
-    if as_json:
-        console.put_json(job.status().raw)
-    return 0
+    return job
 
 
 @job_command
