@@ -89,7 +89,8 @@ class Project:
                 if part.pass_over():
                     job = Path(self.folder.notes("records")[-1]).parent.name
                     return Outcome("passed", self.owners[job], job, part.spec)
-            command = part.command() if part else Command(self.runs, spec, slurm_job.from_env())
+            resume = self.options.get("resume")
+            command = part.command() if part else Command(self.runs, spec, slurm_job.from_env(), resume=resume)
             choice = command.choose()
             self.messages.append(choice.message)
             folder = choice.folder or runs.make_folder(self.runs, command.spec.name)

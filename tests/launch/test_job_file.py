@@ -237,3 +237,21 @@ def test_a_submission_to_slurm_prints_the_differences_at_once(project, fake_slur
     project.edit("train.py --lr 2")
     project.launch("--on slurm --detach")
     assert f"differs from the last one of {run.job}: with `--lr 2`" in project.said
+
+
+def test_resume_by_name_takes_the_newest_run_with_the_same_command(project):
+    project.launch("-- --lr 0.1", state="STOPPED")
+    own = project.launch("-- --lr 0.1", state="FAILED")
+    other = project.launch("-- --lr 0.2", state="STOPPED")
+    assert project.launch("--resume=sweep -- --lr 0.1", state="STOPPED") == own
+
+    assert (project.launch("--resume=sweep -- --lr 0.3"), project.code) == (None, Exit.WRONG_USE)
+    assert all(run.job in project.said for run in (own, other))
+
+
+def test_resume_by_name_takes_the_only_run_and_starts_none(project):
+    assert (project.launch("--resume=sweep"), project.code) == (None, Exit.WRONG_USE)
+    assert "sweep has no run" in project.said
+    run = project.launch("-- --lr 0.1", state="STOPPED")
+    assert project.launch("--resume=sweep -- --lr 0.2") == run
+    assert "`--lr 0.2` in place of `--lr 0.1`" in project.said

@@ -159,11 +159,18 @@ class CommandPart(RunObserver):
         return RunSearch(
             matcher=self._matcher,
             same_name_runs=self._same_name_runs,
+            find_named_runs=self._find_named_runs,
             launch_position=self._launch_position,
             options=self._context.options,
             command_folder=self._command_folder,
             read_earlier=self._read_earlier,
         )
+
+    def _find_named_runs(self, name: str) -> list[RunFolder]:
+        """Return the runs of this name. The command's name also stands for the runs of its launches."""
+        runs_dir = Path(self._context.runs)
+        launches = runs.find_launches_of(runs_dir, name) if name == self._context.name else []
+        return [*runs.find_runs(runs_dir, name), *launches]
 
     def _was_begun_by_this_command(self) -> bool:
         """Whether zrun has restarted the command, and its earlier attempt has made this launch already."""
@@ -225,6 +232,8 @@ class CommandPart(RunObserver):
     def _find_requested_lost_run(self, command: Command) -> str | None:
         """Return the id of the split run that `--resume` gives to this launch, although its directory is gone."""
         job = self._context.options.get("resume")
+        if job in (self._context.name, self.spec.name):
+            job = ""  # a name stands for this launch's own run
         if job is None or not self.is_first or (not job and self._last_run is not None):
             return None
         records = command.find_lost_split_runs()

@@ -32,6 +32,12 @@ def find_runs(runs: Path, name: str) -> list[RunFolder]:
     return find_runs_where(runs, name.__eq__)
 
 
+def find_launches_of(runs: Path, command_name: str) -> list[RunFolder]:
+    """List the runs of the launches below commands of this name. They are named after it, with a suffix."""
+    folders = find_runs_where(runs, lambda name: name.startswith(f"{command_name}-"))
+    return [folder for folder in folders if (torchrun := read_spec(folder)["torchrun"]) and torchrun["taken_over"]]
+
+
 def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFolder]:
     """Like `find_runs`, for any name that `is_wanted` accepts."""
     dated_runs: list[tuple[int, RunFolder]] = []

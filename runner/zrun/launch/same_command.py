@@ -35,8 +35,8 @@ from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.core.task_files import task_number_file
 from zrun.launch import command_record, holders, lost_runs, runs, runs_on_volume, slurm_runs
-from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, runs_of_task
-from zrun.launch.choice.records import MOST_NAMED, LaunchRequest, Match, PastRun, Relation, RunChoice, Source
+from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, find_requested, runs_of_task
+from zrun.launch.choice.records import MOST_NAMED, NEW_RUN, LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.job_changes import list_changes
 from zrun.launch.past_runs import StoredRun
@@ -102,8 +102,8 @@ class Command:
 
     def _choose(self) -> RunChoice:
         earlier = self._runs()
-        is_requested_run_gone = self.resume and all(run.job != self.resume for run in earlier)
-        if is_requested_run_gone and (recreated := self._recreate_lost_run(self.resume or "")):
+        is_requested_run_gone = self.resume and find_requested(self._request(), earlier) is None
+        if is_requested_run_gone and (recreated := self._recreate_requested_run()):
             return recreated
         if (run := self._find_run_on_volume(earlier)) is not None:
             return self._choose_on_volume(run, earlier)
@@ -244,11 +244,11 @@ class Command:
         if not runs_on_volume.is_on_volume(self.runs_dir) or self.fresh:
             return None
         if self.resume:
-            own_runs = (run for run in earlier if run.job == self.resume)
+            run = find_requested(self._request(), earlier)
         else:
             task_runs = runs_of_task(self.slurm, earlier)
             own_runs = (run for run in task_runs if self._may_adopt(run.match) and self._request().may_mean(run.slurm))
-        run = next(own_runs, None)
+            run = next(own_runs, None)
         return None if run is None or run.state == JobState.SUCCEEDED else run
 
     def _choose_on_volume(self, run: PastRun, earlier: list[PastRun]) -> RunChoice:
@@ -286,6 +286,13 @@ class Command:
         return not match.changed_variables or self.resume is not None  # a bare `--resume` allows other variables
 
     # A run whose directory is gone
+
+    def _recreate_requested_run(self) -> RunChoice | None:
+        """Continue the run of `--resume=JOB` from its checkpoints. A name stands for this command's own run."""
+        if self.resume != self.spec.name:
+            return self._recreate_lost_run(self.resume or "")
+        choice = self._recreate_lost_run() or self._choose_lost_split_run(NEW_RUN)
+        return None if choice.folder is None else choice
 
     def _recreate_lost_run(self, job: str = "") -> RunChoice | None:
         """Continue a run whose directory is gone, as in a replacement pod, from its checkpoints in `checkpoint.dir`.

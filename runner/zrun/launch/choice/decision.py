@@ -3,8 +3,8 @@
 The decision is pure. It sees a `LaunchRequest` and the earlier runs of that name. past_runs.py supplies those, and
 looks each fact up only when it is asked for.
 
-`--resume=JOB` names the run. Otherwise a job file, or a command with `--name`, finds its run by that name (by_name.py),
-and any other command by its arguments and variables (by_command.py).
+`--resume=JOB` gives the run's id or name. Otherwise a job file, or a command with `--name`, finds its run by that name
+(by_name.py), and any other command by its arguments and variables (by_command.py).
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from zrun.core.states import JobState
 from zrun.launch.choice.by_command import choose_by_command
 from zrun.launch.choice.by_name import choose_by_name, last_of_training
 from zrun.launch.choice.records import LaunchRequest, PastRun, RunChoice, Source
-from zrun.launch.choice.resuming import choose_for_bare_resume, resume_on_request, resume_requeued
+from zrun.launch.choice.resuming import choose_for_bare_resume, find_by_name, resume_on_request, resume_requeued
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
 
@@ -73,7 +73,7 @@ def choose_submitted(run: PastRun, slurm: SlurmJob, *, has_begun: bool) -> RunCh
 def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     # This is `--resume=JOB`. A bare `--resume` is the empty string, and is handled further down.
     if request.resume:
-        return _choose_by_id(request, runs, request.resume)
+        return _choose_requested(request, runs)
 
     # Each task of a Slurm job array continues only its own runs.
     task_runs = runs_of_task(request.slurm, runs)
@@ -95,15 +95,24 @@ def _choose(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
     return choose_for_bare_resume(request, candidates=[], task_runs=task_runs)
 
 
-def _choose_by_id(request: LaunchRequest, runs: Sequence[PastRun], job: str) -> RunChoice:
-    if run := next((run for run in runs if run.job == job), None):
+def find_requested(request: LaunchRequest, runs: Sequence[PastRun]) -> PastRun | None:
+    """Return the run whose id or name `--resume=JOB` gives. Raises UsageError if a name could mean several."""
+    if request.resume == request.name:
+        return find_by_name(request.name, runs_of_task(request.slurm, runs) if request.slurm else runs)
+    return next((run for run in runs if run.job == request.resume), None)
+
+
+def _choose_requested(request: LaunchRequest, runs: Sequence[PastRun]) -> RunChoice:
+    if run := find_requested(request, runs):
         slurm = request.slurm
         if request.source is Source.JOB_FILE and slurm and run.slurm and slurm.requeued_since(run.slurm):
             return resume_requeued(run, slurm)  # the option has stayed in the batch script
         return resume_on_request(request, run)
 
     hint = "`zrun ls` lists the runs; give the same script, --name and --run-dir as then"
-    raise UsageError(f"--resume: {job} is not a run of {request.name} in {request.place}", hint)
+    if request.resume == request.name:
+        raise UsageError(f"--resume: {request.name} has no run in {request.place}", hint)
+    raise UsageError(f"--resume: {request.resume} is not a run of {request.name} in {request.place}", hint)
 
 
 def runs_of_task(slurm: SlurmJob | None, runs: Sequence[PastRun]) -> list[PastRun]:

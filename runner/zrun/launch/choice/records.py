@@ -31,7 +31,7 @@ class LaunchRequest:
 
     Attributes:
         place: The runs' parent directory or their coordinator, for messages.
-        resume: The id in `--resume ID`. It is "" for a bare `--resume`, and None without the option.
+        resume: The id or name in `--resume=JOB`. It is "" for a bare `--resume`, and None without the option.
         observe: `--observe` was given. A command then continues its last run only with `--resume`.
         slurm: The enclosing Slurm job. At a submission, it has no id yet.
         on_cluster: The job goes to a standalone coordinator.

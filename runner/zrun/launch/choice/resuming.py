@@ -6,6 +6,7 @@ from zrun.client.slurm_standing import Phase, Standing
 from zrun.core.errors import UnreachableError, UsageError
 from zrun.core.resume_point import SavedWork
 from zrun.core.states import JobState
+from zrun.core.strings.formatting import format_list
 from zrun.launch.choice.records import ENDED_FOR_GOOD, MOST_NAMED, LaunchRequest, Match, PastRun, RunChoice
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
@@ -48,6 +49,25 @@ def resume_on_request(request: LaunchRequest, run: PastRun) -> RunChoice:
         message = f"{job} is {run.state}; {describe_resume(run.saved_work)}"
         return RunChoice(run.folder, message, was_killed_by_slurm=run.was_killed_by_slurm)
     return resume_unfinished(run)
+
+
+def find_by_name(name: str, runs: Sequence[PastRun]) -> PastRun | None:
+    """Return the run that `--resume=NAME` means: the newest with the same command, or else the only one.
+
+    `runs` have that name, and come newest first. Raises UsageError if it could be any of several.
+    """
+    for run in runs:
+        has_same_command = not run.differences if run.match is None else run.match.is_exact
+        if has_same_command:
+            return run
+    if len(runs) > 1:
+        raise ambiguous_name_error(name, [run.job for run in runs])
+    return runs[0] if runs else None
+
+
+def ambiguous_name_error(name: str, jobs: Sequence[str]) -> UsageError:
+    listed = format_list(jobs, MOST_NAMED)
+    return UsageError(f"--resume={name} could mean several runs: {listed}", "give the id of one; see `zrun ls`")
 
 
 def choose_for_bare_resume(

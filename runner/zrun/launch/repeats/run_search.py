@@ -12,6 +12,7 @@ from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.launch.choice.records import PastRun
+from zrun.launch.choice.resuming import ambiguous_name_error, find_by_name
 from zrun.launch.finished_launches import EarlierLaunch
 from zrun.launch.launch_command import LaunchCommand
 from zrun.launch.same_command import mark_twins
@@ -28,6 +29,8 @@ class RunSearch:
     unrelated.
     """
     same_name_runs: list[RunFolder]
+    find_named_runs: Callable[[str], list[RunFolder]]
+    """Returns the runs that the value of `--resume` stands for, if that is a name."""
     launch_position: int
     """How many launches the command has made before this one. A launch's record has that as its `number`."""
     options: dict[str, str]
@@ -62,13 +65,37 @@ class RunSearch:
     def find_requested_run(self, last_run: PastRun | None) -> RunFolder | None:
         """Return the run that `--resume` gives to this launch, if any."""
         job = self.options.get("resume")
-        # `job` is None without the option, empty for a bare `--resume`, and an id for `--resume=JOB`.
+        # `job` is None without the option, empty for a bare `--resume`, and an id or a name for `--resume=JOB`.
         if job is None:
             return None
-        if job:
-            return self._find_by_requested_id(job)
+        if not job:
+            return self._if_resumable(last_run or self._find_only_similar())
+        if named_runs := self.find_named_runs(job):
+            return self._find_by_requested_name(job, named_runs, last_run)
+        return self._find_by_requested_id(job)
 
-        run = last_run or self._find_only_similar()
+    def _find_by_requested_name(
+        self, name: str, named_runs: list[RunFolder], last_run: PastRun | None
+    ) -> RunFolder | None:
+        """Return this launch's last run of that name, or else the only one. Raises UsageError if it is unclear."""
+        own_runs = [folder for folder in named_runs if folder in self.same_name_runs]
+        if not own_runs:
+            return None  # the name is that of another launch
+        if "step" in self.options:
+            # Only one run may go back, and a name does not say which of a command's launches that is.
+            launches = filter(None, map(self.read_earlier, named_runs))
+            if len({launch.record.number for launch in launches}) > 1:
+                raise ambiguous_name_error(name, [folder.job for folder in named_runs])
+
+        if last_run is not None and last_run.folder in own_runs:
+            return self._find_by_requested_id(last_run.job) if "step" in self.options else self._if_resumable(last_run)
+        if any(folder.job in self.matcher.used_run_ids for folder in own_runs):
+            return None  # an earlier member of the sweep has had its run, and this one has not begun yet
+        run = find_by_name(name, [self.matcher.view_run(folder) for folder in own_runs])
+        return self._find_by_requested_id(run.job) if run else None
+
+    @staticmethod
+    def _if_resumable(run: PastRun | None) -> RunFolder | None:
         if run is None or run.state == JobState.SUCCEEDED:  # there is nothing to resume
             return None
         if run.match and run.match.has_twin:  # it may be another launch's run

@@ -44,19 +44,23 @@ def leave_resume_to_launches(command: Command) -> Command:
     own. In the second case its own job has nothing to resume, and only the launches act on the option.
     """
     spec = command.spec
-    # `resume` is an id for `--resume=JOB`, empty for a bare `--resume`, and None without the option.
-    if command.resume:
+    # `resume` is an id or a name for `--resume=JOB`, empty for a bare `--resume`, and None without the option.
+    if command.resume and command.resume != spec.name:
         # A launch's job is named after its command's job, with a suffix.
         name = read_spec(RunFolder(command.runs_dir / command.resume))["name"]
         in_project = split_runs.find_project_folder(command.runs_dir / command.resume)
         if not name and in_project is not None and in_project.is_dir():  # a split run whose directory is gone
             name = command.resume.rpartition("-")[0]
+        if not name and runs.find_runs(command.runs_dir, command.resume):
+            name = command.resume
         is_for_launch = spec.may_run_own_launcher and name.startswith(f"{spec.name}-")
-    elif command.resume is not None and spec.once_per_node:
+    elif (command.resume and spec.may_run_own_launcher) or (command.resume == "" and spec.once_per_node):
         earlier = runs.find_runs(command.runs_dir, spec.name)  # those of other nodes too
         # Its own job has something to resume if an earlier run has trained, or was started by this very command.
         has_own_run = any(has_stepped(folder) or command.has_launched(folder) for folder in earlier)
         is_for_launch = not (has_own_run or command.find_lost_split_runs())
+        if command.resume:  # unlike a bare `--resume`, the command's name must not start a new run
+            is_for_launch = is_for_launch and bool(runs.find_launches_of(command.runs_dir, spec.name))
     else:
         return command
     return replace(command, resume=None, step=None, skip_batches=None) if is_for_launch else command
