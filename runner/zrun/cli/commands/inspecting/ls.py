@@ -28,15 +28,18 @@ from zrun.core import env
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
-from zrun.core.strings.formatting import format_timestamp
+from zrun.core.strings.formatting import format_list, format_timestamp
 from zrun.decisions.views.account import describe_overdue
 from zrun.decisions.views.decoding import StatusView, decode, decode_status, last_attempt
 from zrun.decisions.views.job_list import first_start, format_command
 from zrun.decisions.views.schema import JobSummary
+from zrun.formats.metrics.last_values import find_last_record
+from zrun.formats.metrics.records import list_files
 
 UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond."""
 _DEFAULT_ROWS: Final = 30
+_MOST_NAMED: Final = 3
 _BEFORE_OPTION: Final = re.compile(
     r" (?=--?[a-zA-Z]|[\w.]+=)"  # a space before an option or a `key=value` word
     r"(?=(?:[^']*'[^']*')*[^']*$)"  # that is outside quotes, because an even number of them follows
@@ -59,6 +62,7 @@ class _ListedJob(JobSummary):
     metavar="K=V",
     help="Show only jobs with this label; if repeated, all must match.",
 )
+@click.option("--metric", "metrics", multiple=True, metavar="NAME", help="Add this metric's last value; repeatable.")
 @click.option("--nodes", is_flag=True, help="List the coordinator's nodes instead of its jobs.")
 @click.option("--clear", metavar="NODE", help="With --nodes: clear this node's fault history and end its quarantine.")
 @coordinator_option
@@ -68,6 +72,7 @@ def ls(
     state: str | None,
     since: str | None,
     labels: tuple[str, ...],
+    metrics: tuple[str, ...],
     nodes: bool,
     clear: str | None,
     coordinator: str | None,
@@ -76,6 +81,8 @@ def ls(
     """List jobs, newest first."""
     address = coordinator or env.get(env.COORDINATOR)
     if nodes or clear:
+        if metrics:
+            raise UsageError("--metric applies to jobs, not to nodes", "leave out --metric or --nodes")
         return _show_nodes(address, clear, as_json)
 
     wanted_labels = dict(parse_label(text) for text in labels)
@@ -89,13 +96,26 @@ def ls(
     chosen = (row for row in labelled if not wanted_states or wanted_states & {row["state"], row["condition"]})
     rows = list(islice(chosen, None if everything else _DEFAULT_ROWS))
     add_disk_use(rows, "dir")  # measures each row's "dir", and adds "disk_bytes" and "disk_exact"
+    if metrics:
+        _add_metrics(rows, metrics)
 
     if as_json:
         console.put_json(rows)
     elif not rows:
         console.say("zrun: no jobs")
     else:
-        head = ["job", "state", "step", "loss", "attempt", "started", "disk", "arguments", "reason"]
+        head = [
+            "job",
+            "state",
+            "step",
+            "loss",
+            *dict.fromkeys(metrics),
+            "attempt",
+            "started",
+            "disk",
+            "arguments",
+            "reason",
+        ]
         cells = [_cells(row, arguments) for row, arguments in zip(rows, _tell_apart(rows), strict=True)]
         lines = console.table(head, cells).splitlines()
         console.put(console.paint(lines[0], "bold", sys.stdout))
@@ -162,6 +182,28 @@ def _row(job: str, name: str, status: StatusView, folder: str, started: float | 
     }
 
 
+def _add_metrics(rows: list[dict[str, Any]], names: tuple[str, ...]) -> None:
+    """Add "metrics" to each row: by name, the last value with its step and attempt, or None."""
+    unreadable = []
+    for row in rows:
+        row["metrics"] = dict.fromkeys(names)
+        folder = RunFolder(Path(row["dir"]))
+        try:
+            folder.spec_json.stat()  # a coordinator's run may be on another machine
+            files = list_files(folder)
+            for name in row["metrics"]:
+                if (last := find_last_record(files, name)) is not None:
+                    row["metrics"][name] = {"value": last.values[name], "step": last.step, "attempt": last.attempt}
+        except OSError:
+            unreadable.append(row["job"])
+
+    if unreadable:
+        console.say(f"zrun: the metrics of {format_list(unreadable, _MOST_NAMED)} cannot be read from here")
+    for name in dict.fromkeys(names):
+        if len(rows) > len(unreadable) and not any(row["metrics"][name] for row in rows):
+            console.say(f"zrun: found no values of {name!r}; `zrun metrics JOB` shows what a job has reported")
+
+
 def _as_shown(row: dict[str, Any]) -> dict[str, Any]:
     """Return a row for the table: its condition replaces its state, and its reason says if progress is overdue."""
     shown = as_shown(decode_status(row))
@@ -192,19 +234,25 @@ def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def _cells(row: dict[str, Any], arguments: str) -> list[str]:
-    loss = row["loss"]["value"] if row["loss"] else "-"
     started = row["submitted"]
     return [
         row["job"],
         row["state"],
         str(row["step"] or "-"),
-        loss if isinstance(loss, str) else f"{loss:.4g}",
+        *map(_value_cell, [row["loss"], *row.get("metrics", {}).values()]),
         str(row["attempt"] or "-"),
         f"{datetime.fromisoformat(started).astimezone():%Y-%m-%d %H:%M}" if started else "-",
         ("≥" if row["disk_bytes"] and not row["disk_exact"] else "") + console.size(row["disk_bytes"]),
         console.one_line(arguments, 50) or "-",
         "" if row["state"] == JobState.SUCCEEDED else console.one_line(str(row["reason"]), 60),
     ]
+
+
+def _value_cell(reported: dict[str, Any] | None) -> str:
+    value = reported["value"] if reported else None
+    if value is None:
+        return "-"
+    return f"{value:.4g}" if isinstance(value, float) else console.one_line(str(value), 20)
 
 
 def _show_nodes(address: str, clear: str | None, as_json: bool) -> int:
