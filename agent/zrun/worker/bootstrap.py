@@ -135,7 +135,14 @@ def _report_unused_status(rank: RankContext, ending: SystemExit) -> None:
 def _start_rank(arguments: list[str]) -> RankContext:
     """Connect this process to its agent, and install the layers and their hooks."""
     rank, folder = arm()  # maps the heartbeat block, and opens the event file in the attempt's `folder`, if any
-    rank.note(RankEventKind.STARTED, pid=os.getpid(), python=sys.version.split()[0], argv=arguments)
+    rank.note(
+        RankEventKind.STARTED,
+        pid=os.getpid(),
+        python=sys.version.split()[0],
+        argv=arguments,
+        executable=sys.executable,
+        search_path=[entry for entry in sys.path if isinstance(entry, str) and entry],
+    )
 
     try:
         _install_layers(rank, folder)

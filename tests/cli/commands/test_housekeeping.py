@@ -252,7 +252,9 @@ def test_a_bundle_has_the_evidence_and_no_credential(make_run, write_log, tmp_pa
     assert (lines[0], lines[-1]) == ("[secret]", "KeyError: 'loss'")
     kept = json.loads(files["spec.json"])
     assert (kept["run"][-1], kept["env"]["NCCL_DEBUG"]) == ("512", "INFO")
-    assert "torch" in json.loads(files["versions.json"])["packages"]
+    assert json.loads(files["versions.json"])["attempts"] == [], (
+        "the run has recorded none, and today's are not its own"
+    )
     assert main(["bundle", "-o", str(output)]) == 2
 
 

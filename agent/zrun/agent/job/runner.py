@@ -30,6 +30,7 @@ from zrun.agent.job.launch import Launcher
 from zrun.agent.job.restart_undo import RestartUndo
 from zrun.agent.job.shim import ShimLink
 from zrun.agent.job.snapshot_writer import SnapshotWriter
+from zrun.agent.job.versions import VersionRecorder
 from zrun.agent.reporting import build_job_report, total_steps, urgent_fields
 from zrun.agent.shim.client import KeepaliveThread, ShimStarter
 from zrun.core.host.storage_thread import StorageStalledError
@@ -88,6 +89,7 @@ class JobRunner(Job):
         self._launcher = Launcher(self, gpus, hardware)
         self.snapshot_writer = SnapshotWriter(self)
         self._restart_undo = RestartUndo(self, changed)
+        self._version_recorder = VersionRecorder(self)
         self._shim_link = ShimLink(self, self._launcher, self.snapshot_writer, beats, starter)
         self.machine = NodeMachine(config.job, node, self._spec_event(), has_gpus=hardware.gpu_monitor is not None)
 
@@ -227,7 +229,9 @@ class JobRunner(Job):
             return
         for event in attempt.read_events(rank):
             kind = event.get("kind")
-            # The first two kinds concern the ranks that the script starts itself.
+            if kind == RankEventKind.STARTED and rank == 0 and "sender" not in event:
+                self._version_recorder.on_started(attempt.paths, self.redactor.value(event))
+            # These two kinds concern the ranks that the script starts itself.
             if kind == RankEventKind.JOINED:
                 added_ranks.admit(self, attempt, event)
             elif kind == RankEventKind.CHILD_EXITED:
@@ -296,6 +300,7 @@ class JobRunner(Job):
         for task in [*self._tasks]:
             task.cancel()
         await self._shim_link.close()
+        await self._version_recorder.close()
         await self.storage.caught_up()
         self._restart_undo.poll()
         self._launcher.close_attempt()

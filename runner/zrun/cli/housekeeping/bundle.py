@@ -3,11 +3,11 @@
 import json
 import os
 import platform
-import re
 from collections.abc import Iterator
-from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from zrun.client.lookup import Target, read_json, read_token
 from zrun.client.stored import StoredSpec
@@ -20,15 +20,13 @@ from zrun.core.strings.scrubber import Scrubber
 from zrun.decisions.views.decoding import decode, decode_status
 from zrun.decisions.views.schema import IncidentSummary
 from zrun.formats.logs import files as log_files
+from zrun.wire import versions
 
 _LARGEST_FILE: Final = 1 << 20
 _NEWEST: Final = 5
 """How many of the latest attempts and incidents are included, besides the first of each."""
 _FIRST_RANKS: Final = 8
 """The logs of this many ranks and this many nodes are included. Further ones are only if an incident names them."""
-_PACKAGES: Final = re.compile(
-    r"torch.*|nvidia-nccl.*|transformers|accelerate|(pytorch-)?lightning|deepspeed|numpy|uvicorn"
-)
 _SHOWN_VARIABLES: Final = ("NCCL_", "TORCH", "PYTORCH_", "CUDA_", "GLOO_", "OMP_", "PYTHON")
 _DRIVER: Final = Path("/proc/driver/nvidia/version")
 
@@ -53,7 +51,7 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     masked_variables = {
         name: value if name.startswith(_SHOWN_VARIABLES) else MASK for name, value in job_variables.items()
     }
-    documents = {"verdict.json": status, "spec.json": spec | {"env": masked_variables}, "versions.json": _versions()}
+    documents = {"verdict.json": status, "spec.json": spec | {"env": masked_variables}}
     texts = {name: json.dumps(value, indent=2) + "\n" for name, value in documents.items()}
     for path, limit in _select(folder, decode_status(status)["incidents"], lines):
         # A link could lead out of the run directory.
@@ -63,7 +61,19 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     # A secret that is recognized in one file is removed from all.
     for text in texts.values():
         scrubber.learn_text(text)
-    return {name: scrubber.scrub(text) for name, text in texts.items()}
+    files = {name: scrubber.scrub(text) for name, text in texts.items()}
+    files[versions.IN_BUNDLE] = _format_versions(folder, scrubber)
+    return files
+
+
+def _format_versions(folder: RunFolder, scrubber: Scrubber) -> str:
+    """Scrub only the paths, because the version of a package such as `tiktoken` would pass for a credential."""
+    records = msgspec.to_builtins(versions.read_changes(folder))
+    for record in records:
+        record["executable"] = scrubber.scrub(record["executable"])
+        if record["git"]:
+            record["git"]["root"] = scrubber.scrub(record["git"]["root"])
+    return json.dumps({"attempts": records, "bundled_by": _describe_this_machine()}, indent=2) + "\n"
 
 
 def _select(folder: RunFolder, incidents: list[IncidentSummary], lines: int) -> Iterator[tuple[Path, int | None]]:
@@ -98,15 +108,10 @@ def _tail(path: Path, lines: int | None) -> str:
     return b"".join(whole_lines[-lines:] if lines else whole_lines).decode("utf-8", "replace")
 
 
-def _versions() -> dict[str, Any]:
-    """Describe this machine and interpreter, which may differ from the ranks'."""
-    installed = {
-        package.name: package.version for package in metadata.distributions() if _PACKAGES.fullmatch(package.name or "")
-    }
+def _describe_this_machine() -> dict[str, Any]:
+    """Describe where the bundle is made, which need not be where or when the job has run."""
     return {
         "zrun": describe_version(),
-        "python": platform.python_version(),
         "system": platform.platform(),
         "nvidia_driver": _DRIVER.read_text().splitlines()[0] if _DRIVER.exists() else None,
-        "packages": dict(sorted(installed.items())),
     }

@@ -36,7 +36,7 @@ class RankEventKind(StrEnum):
     """The event types. Most descriptions begin with the event's keys, whose types are in RankEventFields."""
 
     STARTED = "started"
-    """pid, python, torch (absent until known), argv."""
+    """pid, python, torch (absent until known), argv, executable, search_path."""
     JOINED = "joined"
     """pid, index, size: a process of a job with one rank is to be rank `index` of `size`.
 
@@ -155,6 +155,8 @@ class RankEventFields(TypedDict, total=False):
     waits: bool
     python: str
     argv: list[str]
+    executable: str
+    search_path: list[str]
     inode: int
     size: int
     emptied: bool

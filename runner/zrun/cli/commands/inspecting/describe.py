@@ -3,15 +3,19 @@
 import re
 from typing import Any
 
+import msgspec
+
 from zrun.cli.commands.inspecting.incidents import summary
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
+from zrun.cli.output.versions import describe_versions
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, read_json
 from zrun.core.release import without_stamp
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import CheckpointStatus
+from zrun.wire.versions import read_changes
 
 
 @job_command
@@ -23,15 +27,19 @@ def describe(target: Target, as_json: bool) -> int:
     folder = str(target.folder.root) if target.folder else None
     comparison = _compare_with_plan(target, status["measured"])
     attributes = (without_stamp(read_json(target.folder.attributes_report_file)) if target.folder else None) or None
+    versions = read_changes(target.folder) if target.folder else []
 
     if as_json:
         details: dict[str, Any] = {"dir": folder, "plan": comparison, "attributes": attributes}
+        details["versions"] = msgspec.to_builtins(versions)
         # `not_in_force` is always empty here, but is part of the released JSON format.
         console.put_json({**status_json, "spec": spec, "not_in_force": [], **details})
         return 0
 
     console.put("\n".join(describe_status(status)))
     console.put(f"\nfolder: {folder}")
+    if target.folder is not None:
+        console.put("\n" + "\n".join(describe_versions(versions)))
     if status["incidents"]:
         console.put("\nincidents\n" + "\n".join(f"  {summary(incident)}" for incident in status["incidents"]))
     if status["checkpoints"]:
