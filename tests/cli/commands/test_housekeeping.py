@@ -244,7 +244,7 @@ def test_a_bundle_has_the_evidence_and_no_credential(make_run, write_log, tmp_pa
     with tarfile.open(output) as archive:
         files = {one.name.partition("/")[2]: archive.extractfile(one).read().decode() for one in archive}
     assert sorted(files) == [
-        *("events.jsonl", "incidents/0001/roll-call.txt", "logs/attempt-1/rank-40.jsonl"),
+        *("bundle.json", "events.jsonl", "incidents/0001/roll-call.txt", "logs/attempt-1/rank-40.jsonl"),
         *("spec.json", "verdict.json", "versions.json"),
     ]
     assert [name for name, value in hidden.items() if value in str(files)] == []

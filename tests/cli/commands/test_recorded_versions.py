@@ -61,3 +61,15 @@ def test_a_run_without_a_valid_record_says_so(run, capsys):
         path.write_text('{"attempt": 1, "pack')
     assert main(["describe", "a"]) == 0
     assert "versions: not recorded" in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("run")
+def test_commands_on_a_bundle_say_what_it_lacks(tmp_path, capsys):
+    bundle = unpack(tmp_path)
+    assert main(["status", "a"]) == 0
+    assert "unpacked" not in capsys.readouterr().err
+    assert main(["status", bundle]) == 0
+    assert "unpacked bundle, which leaves out checkpoints, metrics" in capsys.readouterr().err
+    for command in (["metrics"], ["batches"], ["ckpt", "ls"], ["resume"]):
+        assert main([*command, bundle]) != 0
+        assert "a bundle does not include the job's" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Says which job a command without JOB has chosen, if the user could have meant another."""
+"""Says which job a command without JOB has chosen, if the user could have meant another, and what a bundle lacks."""
 
 from contextlib import suppress
 from typing import Final
@@ -7,6 +7,7 @@ from zrun.cli.output import console
 from zrun.client import unlisted_runs
 from zrun.client.lookup import Target, connect, is_supervised
 from zrun.client.stored import read_state
+from zrun.client.unpacked_bundle import describe_omissions
 from zrun.core import env
 from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
@@ -20,6 +21,8 @@ _MOST_NAMED: Final = 3
 
 def announce_choice(job: str | None, target: Target, coordinator: str | None = None) -> None:
     """Call with a command's arguments and the target that they have selected, before the command acts."""
+    if omissions := describe_omissions(target.folder):
+        console.say(f"zrun: {omissions}")
     if job is not None:
         return
     address = coordinator or env.get(env.COORDINATOR)

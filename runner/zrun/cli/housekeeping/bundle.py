@@ -9,11 +9,13 @@ from typing import Any, Final
 
 import msgspec
 
+from zrun.client import unpacked_bundle
 from zrun.client.lookup import Target, read_json, read_token
 from zrun.client.stored import StoredSpec
 from zrun.core import env
 from zrun.core.commit import describe_version
 from zrun.core.errors import ZrunError
+from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.redact import MASK
 from zrun.core.strings.scrubber import Scrubber
@@ -63,7 +65,17 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
         scrubber.learn_text(text)
     files = {name: scrubber.scrub(text) for name, text in texts.items()}
     files[versions.IN_BUNDLE] = _format_versions(folder, scrubber)
+    files[unpacked_bundle.MANIFEST] = json.dumps(stamp({"left_out": _list_omissions(lines)}), indent=2) + "\n"
     return files
+
+
+def _list_omissions(lines: int) -> list[str]:
+    return [
+        "checkpoints, metrics, batch records and the journal",
+        f"all but the last {lines} lines of each log, and the last {_LARGEST_FILE >> 20} MiB of any file",
+        f"the logs of ranks and nodes beyond the first {_FIRST_RANKS}, unless an incident names them",
+        f"the files of attempts and incidents between the first and the last {_NEWEST}",
+    ]
 
 
 def _format_versions(folder: RunFolder, scrubber: Scrubber) -> str:

@@ -12,6 +12,7 @@ from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import complete_job
 from zrun.client.lookup import find
 from zrun.client.stored import read_spec
+from zrun.client.unpacked_bundle import require_whole_run
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.run_dir import RunFolder
@@ -54,6 +55,7 @@ def resolve_directory(where: str | None, *, changes: bool = False) -> StoragePat
 
 def _run_checkpoint_dir(root: Path) -> StoragePath:
     """Return a run's checkpoint directory. For a URL, also add the job's variables to this process's environment."""
+    require_whole_run(RunFolder(root), "checkpoints")
     spec = read_spec(RunFolder(root))
     location = parse_location(spec["checkpoint"]["dir"], root)
     if not isinstance(location, Path):  # the job's own variables may name its store (AWS_ENDPOINT_URL, AWS_PROFILE)

@@ -17,6 +17,7 @@ from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.lookup import Target
 from zrun.client.stored import check_own, read_spec
+from zrun.client.unpacked_bundle import require_whole_run
 from zrun.coordinator.api.responses import BatchContents
 from zrun.core.batches.batch_id import is_content_id
 from zrun.core.errors import Exit, UsageError
@@ -38,6 +39,7 @@ def batches(
     """Show the samples in a batch of JOB, or replay the batch."""
     if sum(option is not None for option in (step, batch, replay)) > 1:
         raise UsageError("--step, --id and --replay are mutually exclusive")
+    require_whole_run(target.folder, "batch records")
     if replay is not None:
         return _replay(target, replay, sys.stdin.isatty() if debug is None else debug)
 

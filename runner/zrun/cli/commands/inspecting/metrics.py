@@ -12,6 +12,7 @@ import click
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
 from zrun.client.lookup import Target
+from zrun.client.unpacked_bundle import require_whole_run
 from zrun.core.errors import Exit, NotFoundError, ZrunError
 from zrun.core.strings.formatting import format_timestamp
 from zrun.core.strings.text import escape_surrogates
@@ -33,6 +34,7 @@ def metrics(
     target: Target, kind: str, as_json: bool, names: tuple[str, ...], ranks: tuple[int, ...], attempt: int | None
 ) -> int:
     """Print every value that JOB has reported, one row per report."""
+    require_whole_run(target.folder, "metrics")
     if not (files := list_files(target.local_folder())):
         raise NotFoundError(
             f"{target.job} has recorded no metrics",

@@ -28,6 +28,7 @@ from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
 from zrun.client.lookup import Target
 from zrun.client.resume_hints import repeat_batch_script
 from zrun.client.stored import StoredSpec, check_own, read_spec, read_state
+from zrun.client.unpacked_bundle import require_whole_run
 from zrun.core import env, split_runs
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host import atomic_files
@@ -93,6 +94,7 @@ def resume(
     A job of `zrun launch --on slurm` is submitted again.
     """
     target.check_chosen()
+    require_whole_run(target.folder, "saved state")
     changes = _Changes(allow_changed, _parse_data_limit(overrides))
     target = _find_submitted_job(target, step)
     from_files = read_env_files(env_files, env.snapshot())
