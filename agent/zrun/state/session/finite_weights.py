@@ -17,9 +17,14 @@ def find_nan_buffers(train_state: TrainState) -> set[str]:
             # The module may have assigned another tensor since it was indexed.
             prefix, _, attribute = name.rpartition(".")
             part = digests.readable_part(getattr(model.modules[prefix], attribute, None))
-            if part is not None and part.max().isnan():
+            if part is not None and _without_repeats(part).max().isnan():
                 names.add(f"{component}/{name}")
     return names
+
+
+def _without_repeats(tensor: torch.Tensor) -> torch.Tensor:
+    """Undo `expand`, because a reduction would first copy such a view in full."""
+    return tensor[tuple(slice(None) if stride else slice(1) for stride in tensor.stride())]
 
 
 def has_finite_weights(reference: weakref.ref[TrainState], placeholders: AbstractSet[str] = frozenset()) -> bool:
