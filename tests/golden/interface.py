@@ -141,6 +141,8 @@ def _command(name, command):
     yield f"{name} requires {[p.name for p in command.params if p.required]}"
     for position, argument in enumerate(p for p in command.params if isinstance(p, click.Argument)):
         yield f"{name} argument {position} nargs={argument.nargs}"
+        if argument.nargs == -1:  # any number of values includes one
+            yield f"{name} argument {position} nargs=1"
     for option in (p for p in command.params if isinstance(p, click.Option) and not p.hidden):
         for flag in (*option.opts, *option.secondary_opts):
             yield f"{name} {flag}{'' if option.is_flag else ' VALUE'}{'...' if option.multiple else ''}"
