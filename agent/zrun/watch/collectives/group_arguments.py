@@ -1,6 +1,6 @@
 """Tells the agent if the script gives `init_process_group` another rank or size than its launcher has given it.
 
-That is no error, since a script may number its ranks anew. But if the ranks then stall, it is the likeliest cause.
+That is no error, since a script may renumber its ranks. But if the ranks then stall, it is the likeliest cause.
 """
 
 from functools import partial

@@ -59,7 +59,7 @@ class Series:
         self.save_time = SaveTime()
         self.stalled: ProgressByAttempt = {}
         self.running: ProgressByAttempt = {}
-        """These two are the StandstillWatch's. They are stored for the goodput, and are not served."""
+        """Both come from StandstillWatch. They are stored for the goodput, and the API does not return them."""
         self.speed_meter = SpeedMeter()
         self._steps = Points()
         self._usage = Points(FIRST_EVERY_S)
