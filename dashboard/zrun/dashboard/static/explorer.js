@@ -1,22 +1,16 @@
 // The Charts tab: one large chart with a choice of axes, smoothing, zoom and a second run. The choices are kept in the URL.
 
+import { setParameters } from "./address.js";
 import { get, jobPath } from "./api.js";
 import { badLossIndex, chartsOf, incidentPosition, pointsOf } from "./curves.js";
 import { html, useEffect, useState } from "./html.js";
 import { IncidentList } from "./incident-list.js";
 import { Plot } from "./plot.js";
-import { address, jobHistory, route, series } from "./store.js";
+import { jobHistory, route, series } from "./store.js";
 import { count, number, span } from "./format.js";
 
 const REFRESH_MS = 5000;
 const MAX_SMOOTHING = 0.99;
-
-function setOption(key, value) {
-  const query = new URLSearchParams(location.hash.split("?")[1]);
-  if (value) query.set(key, value);
-  else query.delete(key);
-  location.replace(`${address(route.value.job, "charts")}?${query}`);
-}
 
 /** The response with another job's series, or null. */
 function useComparison(job) {
@@ -62,12 +56,12 @@ export function Explorer() {
   const zoomTo = (low, high) => high - low >= 1 && setZoom([low, high]);
   const formatX = byStep ? (step) => number(Math.round(step)) : elapsed;
   return html`<section class="card explorer"><h2 class="hidden">Charts</h2><div class="filters">
-      <label>metric <select value=${chart.id} onChange=${(event) => setOption("metric", event.target.value)}>${charts.map(({ id, label }) => html`<option value=${id}>${label}</option>`)}</select></label>
-      <div class="choice" role="group" aria-label="Horizontal axis"><button type="button" aria-pressed=${byStep} disabled=${!hasSteps} onClick=${() => setOption("x", "")}>By step</button>
-        <button type="button" aria-pressed=${!byStep} onClick=${() => setOption("x", "time")}>By time</button></div>
-      <button type="button" aria-pressed=${log} onClick=${() => setOption("log", log ? "" : "1")}>Log scale</button>
-      <label>smoothing <input type="range" min="0" max=${MAX_SMOOTHING} step="0.01" value=${smoothing} onInput=${(event) => setOption("smooth", Number(event.target.value))} /></label>
-      <label class="grow">compare with <select value=${otherJob} disabled=${!runs?.length} onChange=${(event) => setOption("compare", event.target.value)}>
+      <label>metric <select value=${chart.id} onChange=${(event) => setParameters({ metric: event.target.value })}>${charts.map(({ id, label }) => html`<option value=${id}>${label}</option>`)}</select></label>
+      <div class="choice" role="group" aria-label="Horizontal axis"><button type="button" aria-pressed=${byStep} disabled=${!hasSteps} onClick=${() => setParameters({ x: "" })}>By step</button>
+        <button type="button" aria-pressed=${!byStep} onClick=${() => setParameters({ x: "time" })}>By time</button></div>
+      <button type="button" aria-pressed=${log} onClick=${() => setParameters({ log: log ? "" : "1" })}>Log scale</button>
+      <label>smoothing <input type="range" min="0" max=${MAX_SMOOTHING} step="0.01" value=${smoothing} onInput=${(event) => setParameters({ smooth: Number(event.target.value) })} /></label>
+      <label class="grow">compare with <select value=${otherJob} disabled=${!runs?.length} onChange=${(event) => setParameters({ compare: event.target.value })}>
         <option value="">none</option>${runs?.map((run) => html`<option value=${run.job}>${run.job}</option>`)}</select></label>
       <button type="button" onClick=${() => zoomTo((from + to) / 2, to)}>Zoom in</button>
       <button type="button" disabled=${!zoom} onClick=${() => setZoom(null)}>Reset zoom</button></div>

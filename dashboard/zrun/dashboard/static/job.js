@@ -1,6 +1,7 @@
 // The job page: a status header, then the selected tab or incident.
 
 import { Actions } from "./actions.js";
+import { address, lastAddress } from "./address.js";
 import { Explorer } from "./explorer.js";
 import { html, useEffect } from "./html.js";
 import { IncidentPage } from "./incident.js";
@@ -11,7 +12,7 @@ import { Nodes } from "./nodes.js";
 import { Overview } from "./overview.js";
 import { Settings } from "./settings.js";
 import { Stacks } from "./stacks.js";
-import { address, now, over, route, jobHistory, loadError } from "./store.js";
+import { now, over, route, jobHistory, loadError } from "./store.js";
 import { withoutHeadline, number, plain, share, span } from "./format.js";
 
 const TABS = [["", "Overview"], ["charts", "Charts"], ["log", "Log"], ["stacks", "Stacks"], ["nodes", "Nodes"], ["settings", "Settings"]];
@@ -39,7 +40,7 @@ export function JobPage() {
     </div>
     <${Warnings} history=${history} status=${status} />
     <nav class="tabs" aria-label="Job sections">${TABS.map(([name, title]) => html`
-      <a href=${address(job, name)} aria-current=${part === name || (part === "incidents" && !name) ? "page" : null}>${title}</a>`)}</nav>
+      <a href=${name === "stacks" ? address(job, name) : lastAddress(job, name)} aria-current=${part === name || (part === "incidents" && !name) ? "page" : null}>${title}</a>`)}</nav>
     <${View} />`;
 }
 

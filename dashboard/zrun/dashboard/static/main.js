@@ -1,12 +1,14 @@
 // The application shell: breadcrumb, connection state and the current route's page.
 
-import { html, render } from "./html.js";
+import { lastAddress } from "./address.js";
+import { html, render, useEffect } from "./html.js";
 import { JobPage } from "./job.js";
 import { JobList } from "./jobs.js";
 import { address, link, lostAt, now, over, route, start, jobHistory } from "./store.js";
 import { clock } from "./format.js";
 
 const LINKS = { connecting: "connecting", live: "live", lost: "not connected" };
+const PAGES = new Map([["", JobList]]); // those that belong to no job, by the part of their address
 
 async function logOut() {
   await fetch("/logout", { method: "POST" }).catch(() => null);
@@ -23,7 +25,7 @@ function Top() {
   };
   return html`<a class="skip" href="#main" onClick=${skip}>Skip to content</a><header class="top">
     <a class="brand" href="#/" aria-label="zrun, all jobs"><svg viewBox="0 0 20 20" aria-hidden="true"><path d="M4 5h12L4 15h12" /></svg>zrun</a>
-    ${job && html`<nav aria-label="Breadcrumb"><a href="#/">Jobs</a><span aria-hidden="true">/</span><a href=${address(job)} aria-current="page">${jobHistory.value?.name || job}</a></nav>`}
+    ${job && html`<nav aria-label="Breadcrumb"><a href=${lastAddress("")}>Jobs</a><span aria-hidden="true">/</span><a href=${address(job)} aria-current="page">${jobHistory.value?.name || job}</a></nav>`}
     <span class=${`link ${ended ? "ended" : link.value}`} role="status">${ended ? "ended" : readOnly ? "read-only" : LINKS[link.value]}</span>
     <button type="button" class="quiet" onClick=${logOut}>Log out</button>
   </header>`;
@@ -38,9 +40,18 @@ function ConnectionBanner() {
     : html`<p class="band warn">No updates since ${clock(new Date(lostAt.value ?? Date.now()))}. Training does not depend on the coordinator; the dashboard reconnects automatically.</p>`;
 }
 
+function NoSuchPage() {
+  return html`<section class="card nothing"><h1>There is no page at this address.</h1>
+    <p>The link may have been cut short or mistyped.</p><p><a href="#/">All jobs</a></p></section>`;
+}
+
 function App() {
-  const { job } = route.value;
-  return html`<${Top} /><${ConnectionBanner} /><main id="main" tabindex="-1">${job ? html`<${JobPage} key=${job} />` : html`<${JobList} />`}</main>`;
+  const { job, part, malformed } = route.value;
+  useEffect(() => {
+    if (!job) document.title = "zrun"; // a job's page sets its own
+  }, [job]);
+  const Page = job ? JobPage : (!malformed && PAGES.get(part)) || NoSuchPage;
+  return html`<${Top} /><${ConnectionBanner} /><main id="main" tabindex="-1"><${Page} key=${job} /></main>`;
 }
 
 start();

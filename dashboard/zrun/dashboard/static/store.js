@@ -1,14 +1,15 @@
 // Application state: the route, the job list and the selected job.
 
+import { address, route } from "./address.js";
 import { get, jobPath } from "./api.js";
 import { connect, subscribe } from "./feed.js";
 import { batch, computed, effect, signal } from "./html.js";
 
+export { address, route };
 export const FINAL = new Set(["SUCCEEDED", "FAILED", "STOPPED", "PREEMPTED", "INTERRUPTED"]);
 export const PAGE = 50;
 const SERIES_EVERY_MS = 2000;
 
-export const route = signal(parseRoute());
 export const jobs = signal(null);
 export const listIsPolled = signal(false);
 export const total = signal(0);
@@ -21,17 +22,6 @@ export const now = signal(null);
 export const series = signal(null);
 export const loadError = signal(null);
 export const over = computed(() => FINAL.has(now.value?.state));
-
-/** #/JOB/part/rest?key=value */
-function parseRoute() {
-  const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
-  const [job = "", part = "", rest = ""] = path.split("/").map(decodeURIComponent);
-  return { job, part, rest, query: new URLSearchParams(query) };
-}
-
-export function address(job, part = "", rest = "") {
-  return `#/${[job, part, rest].filter((one) => one !== "").map(encodeURIComponent).join("/")}`;
-}
 
 export async function loadJobs(from = skip.value) {
   const [before, words] = [skip.value, filter.value.trim()];
@@ -132,7 +122,6 @@ function receive(event, data) {
 
 export function start() {
   connect(receive);
-  addEventListener("hashchange", () => { route.value = parseRoute(); });
   document.addEventListener("visibilitychange", () => !document.hidden && route.value.job && loadSeries(route.value.job));
   let seen = null;
   effect(() => {
