@@ -8,8 +8,9 @@ from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import coordinator_option, job_argument, json_option
 from zrun.cli.output import console
 from zrun.cli.output.tunnel import tunnel_advice
-from zrun.client.lookup import Target, find_run, is_supervised
+from zrun.client.lookup import Target, connect, find_run, is_supervised
 from zrun.client.stored import read_spec, read_verdict
+from zrun.core import env
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError
 from zrun.core.run_dir import RunFolder
 
@@ -38,9 +39,16 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
         console.say("zrun: serving your runs read-only; press Ctrl-C to exit")
         print_url(address, page)
 
+    wants_read_only = all_runs or port is not None
+    # A cluster's dashboard lists all its jobs, and so needs none.
+    if job is None and not wants_read_only and (cluster := coordinator or env.get(env.COORDINATOR)):
+        with connect(cluster) as client:
+            client.call("GET", "/api/jobs", params={"limit": 1})  # checks the address and the token
+            print_url(client.address, client.dashboard_login_url)
+        return 0
+
     # `--all` by itself needs no particular run.
     target = None if all_runs and not job and not coordinator else _select(job, coordinator)
-    wants_read_only = all_runs or port is not None
     # A standalone coordinator (`target.coordinator`) always has a live dashboard. A job's own is asked only while the
     # job is unfinished: it still responds just after the end, but its URL would be dead a few seconds later.
     if target is not None and not wants_read_only and (target.coordinator or not target.has_final_state()):
