@@ -62,6 +62,12 @@ def test_a_coordinator_hides_them_from_viewers_and_browsers_but_not_from_program
     assert_hidden(read_all(job, job.client, {}))
 
 
+def test_the_filter_finds_a_reason_but_no_credential_in_it(job):
+    job.cluster.handle_commit(job.cluster.emit("toy-0001", Command("stop", who="alice private-value")))
+    assert job.get("/api/jobs", q="alice").json()["total"] == 1
+    assert job.get("/api/jobs", q="private").json()["total"] == 0
+
+
 def test_the_read_only_server_hides_them_although_it_asks_with_the_admin_token(job, monkeypatch):
     def request(method, target, headers, body):
         answer = job.client.request(method, target, headers=headers, content=body)

@@ -21,7 +21,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.strings.formatting import format_timestamp
 from zrun.decisions.views.decoding import StatusView, decode, decode_status
-from zrun.decisions.views.job_list import first_start, format_command, matches, secrets_of
+from zrun.decisions.views.job_list import first_start, format_command, matches, searchable_reason, secrets_of
 
 _CACHED_RUNS: Final = 32
 _PARALLEL_QUERIES: Final = 16
@@ -110,7 +110,11 @@ class RunCatalog:
         return format_command(decode(StoredSpec, spec)["run"])
 
     def _matches(self, target: Target, words: str) -> bool:
-        return matches(words, [target.job, target.name, _status(target)["state"], self._read_command(target)])
+        command = self._read_command(target)  # adds the run's credentials to `secrets`
+        status = _status(target)
+        bad_loss = status["bad_losses"][-1]["text"] if status["bad_losses"] else None
+        reason = searchable_reason(status["reason"], bad_loss, frozenset(self.secrets))
+        return matches(words, [target.job, target.name, status["state"], command, reason])
 
     def _runs(self) -> dict[str, _KnownRun]:
         """Return the runs by their job's id, newest first."""

@@ -81,9 +81,9 @@ def job_queries_router(cluster: ClusterState) -> APIRouter:
     ) -> JobList:
         """List jobs, newest first. `total` counts all that match, and `skip` reaches the older ones.
 
-        Each word of `q` must occur in the job's id, name, state or command. `name` is a whole name, and `state` a list
-        such as `FAILED,STOPPED`. `matching` selects the job with that id, or else the newest with that name, or else
-        all whose ids begin so.
+        Each word of `q` must occur in the job's id, name, state, reason or command. `name` is a whole name, and `state`
+        a list such as `FAILED,STOPPED`. `matching` selects the job with that id, or else the newest with that name, or
+        else all whose ids begin so.
         """
         states = state.upper().split(",") if state else []
         groups = select_jobs(cluster, matching=matching, name=name, states=states, words=q)

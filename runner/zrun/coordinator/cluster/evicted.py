@@ -28,6 +28,7 @@ class EvictedJob:
     name: str
     state: str
     command: str
+    searchable_reason: str
     submission_stamp: tuple[int, float, str]
     last_event_number: int
     encoded_summary: bytes
@@ -40,6 +41,7 @@ class EvictedJob:
             job.spec.name,
             job.state.state,
             job.command,
+            job.searchable_reason,
             job.submission_stamp,
             job.last_event_number,
             msgspec.msgpack.encode(job.summary()),

@@ -31,16 +31,17 @@ def select_jobs(
     groups = [filtered, *indexed]
     if not words:
         return groups
-    return [
-        [job for job in group if matches(words, [job.id, _name_of(job), _state_of(job), job.command])]
-        for group in groups
-    ]
+    return [[job for job in group if matches(words, _texts_of(job))] for group in groups]
 
 
 def summarize_page(groups: list[Group], skip: int, limit: int) -> list[JobSummary]:
     """Return `limit` jobs, newest first, after the newest `skip`."""
     newest_first = heapq.merge(*map(reversed, groups), key=SUBMISSION_ORDER, reverse=True)
     return [job.summary() for job in islice(newest_first, skip, skip + limit)]
+
+
+def _texts_of(job: JobRecord | EvictedJob) -> list[str]:
+    return [job.id, _name_of(job), _state_of(job), job.command, job.searchable_reason]
 
 
 def _name_of(job: JobRecord | EvictedJob) -> str:

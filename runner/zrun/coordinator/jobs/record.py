@@ -38,7 +38,7 @@ from zrun.decisions.events import Command, Submitted
 from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.state import Job
 from zrun.decisions.scheduling.capacity import Devices
-from zrun.decisions.views.job_list import format_command, secrets_of
+from zrun.decisions.views.job_list import format_command, searchable_reason, secrets_of
 from zrun.decisions.views.losses import bad_losses_view
 from zrun.decisions.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
@@ -166,6 +166,11 @@ class JobRecord:
     @property
     def command(self) -> str:
         return format_command(self.redactor.value(self.spec.run))
+
+    @property
+    def searchable_reason(self) -> str:
+        row = self.summary()
+        return searchable_reason(self.redactor.text(row["reason"]), row.get("bad_loss"), self.guessed_secrets)
 
     @property
     def redacted_spec(self) -> JobSpec:

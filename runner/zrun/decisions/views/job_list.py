@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from zrun.core.strings.formatting import truncate
+from zrun.core.strings.redact import Redactor
 from zrun.core.strings.scrubber import find_secrets, scrub_words
 from zrun.core.strings.text import escape_surrogates
 from zrun.decisions.views.schema import JobVerdict
@@ -29,6 +30,11 @@ def secrets_of(spec: Mapping[str, Any]) -> frozenset[str]:
     variables = (f"{name}={value}" for name, value in spec.get("env", {}).items())
     words = (*spec.get("run", ()), *spec.get("restart", {}).get("args", ()), spec.get("setup") or "", *variables)
     return find_secrets(tuple(map(str, words)))
+
+
+def searchable_reason(reason: str, bad_loss: str | None, secrets: frozenset[str]) -> str:
+    """Return what the list shows as a job's reason, without credentials, which a viewer could find by filtering."""
+    return Redactor(secrets).text(f"{reason} {bad_loss or ''}")
 
 
 def matches(words: str, texts: Iterable[str]) -> bool:
