@@ -1,43 +1,62 @@
 // All jobs, the newest first, a page at a time, with a filter.
 
+import { setParameters } from "./address.js";
 import { html, useEffect, useRef } from "./html.js";
 import { State } from "./marks.js";
-import { address, filter, jobs, listIsPolled, loadJobs, PAGE, skip, total } from "./store.js";
+import { address, filter, jobs, listed, listError, listIsPolled, loadJobs, MAX_FILTER_LENGTH, PAGE, total } from "./store.js";
 import { ago, count, number, plain, size, span } from "./format.js";
 
 const REFRESH_MS = 10_000; // the read-only server sends no events for the list
 
 export function JobList() {
   useEffect(() => {
-    const timer = setInterval(() => listIsPolled.value && !document.hidden && loadJobs(), REFRESH_MS);
+    const timer = setInterval(() => (listIsPolled.value || listError.value) && !document.hidden && loadJobs(), REFRESH_MS);
     return () => clearInterval(timer);
   }, []);
-  const filtered = useRef(false); // the field must not vanish while the list is reloaded
-  filtered.current ||= filter.value !== "";
-  const list = jobs.value;
-  const from = skip.value;
+  const words = filter.value.trim();
+  const isAnswered = listed.value?.words === words;
+  const list = useRows(words, isAnswered);
+  if (list === null && listError.value) return html`<section class="card nothing"><h1>${listError.value}</h1></section>`;
   if (list === null) return html`<section class="card wait" aria-busy="true"><h1>Jobs</h1>${[0, 1, 2].map(() => html`<p class="ghost"></p>`)}</section>`;
-  if (!list.length && !filtered.current) {
+  if (!list.length && isAnswered && !filter.value) {
     return html`<section class="card nothing"><h1>No job yet</h1>
       <p>Start one in a terminal; it appears here automatically.</p><pre>zrun launch job.yaml</pre></section>`;
   }
   const measured = list.some((job) => job.disk_bytes); // only by `zrun dashboard`
   return html`<section class="card jobs">
-    <header><h1>Jobs</h1><span class="dim">${count(total.value, "job")}</span>
-      <input type="search" maxlength="200" aria-label="Filter jobs" placeholder="Filter by name, state or arguments" value=${filter.value}
-        onInput=${(event) => { filter.value = event.target.value; loadJobs(0); }} /></header>
+    <header><h1>Jobs</h1><span class="dim">${isAnswered ? count(total.value, "job") : !listError.value && "searching…"}</span>
+      <input type="search" maxlength=${MAX_FILTER_LENGTH} aria-label="Filter jobs" placeholder="Filter by name, state, reason or arguments" value=${filter.value}
+        onInput=${(event) => setParameters({ q: event.target.value, page: null })} /></header>
+    ${listError.value && html`<p class="list-note" role="status">${listError.value} Only jobs that were loaded before are shown, as they were then.</p>`}
     <div class="scroll"><table class="list">
       <thead><tr><th scope="col">job</th><th scope="col">state</th><th scope="col">reason</th><th scope="col">progress</th>
         <th scope="col" class="num wide">last loss</th><th scope="col" class="num wide">duration</th><th scope="col" class="num wide">attempt</th><th scope="col" class="num wide">incidents</th>
         ${measured && html`<th scope="col" class="num wide">disk</th>`}<th scope="col" class="num wide">submitted</th></tr></thead>
       <tbody>${list.map((job) => html`<${Row} key=${job.job} job=${job} command=${tellApart(job, list)} measured=${measured} />`)}</tbody>
     </table></div>
-    ${!list.length && html`<p class="quiet-line">No job matches the filter.</p>`}
-    ${total.value > PAGE && html`<nav class="pager" aria-label="More jobs">
-      <button type="button" disabled=${from === 0} onClick=${() => loadJobs(Math.max(0, from - PAGE))}>Newer</button>
-      <span>${from + 1}–${Math.min(from + PAGE, total.value)} of ${number(total.value)}</span>
-      <button type="button" disabled=${from + PAGE >= total.value} onClick=${() => loadJobs(from + PAGE)}>Older</button></nav>`}
+    ${!list.length && (isAnswered || listError.value) && html`<p class="quiet-line">No ${isAnswered ? "" : "loaded "}job matches the filter.</p>`}
+    ${isAnswered && total.value > PAGE && html`<${Pager} from=${listed.value.skip} />`}
   </section>`;
+}
+
+/** The server's answer to the filter. Until that comes, or if it never does, the matches among the rows at hand. */
+function useRows(words, isAnswered) {
+  const unfiltered = useRef([]);
+  if (listed.value?.words === "") unfiltered.current = jobs.value;
+  if (isAnswered || jobs.value === null) return jobs.value;
+  const atHand = new Map([...unfiltered.current, ...jobs.value].map((job) => [job.job, job]));
+  return [...atHand.values()].filter((job) => {
+    const text = [job.job, job.name, job.state, job.command, job.reason, job.bad_loss].join(" ").toLowerCase();
+    return words.toLowerCase().split(/\s+/).every((word) => text.includes(word));
+  });
+}
+
+function Pager({ from }) {
+  const page = from / PAGE + 1;
+  return html`<nav class="pager" aria-label="More jobs">
+    <button type="button" disabled=${page === 1} onClick=${() => setParameters({ page: page > 2 && page - 1 })}>Newer</button>
+    <span>${from + 1}–${Math.min(from + PAGE, total.value)} of ${number(total.value)}</span>
+    <button type="button" disabled=${from + PAGE >= total.value} onClick=${() => setParameters({ page: page + 1 })}>Older</button></nav>`;
 }
 
 /** The job's command, or only the options in which it differs from others of its name. */

@@ -1,6 +1,6 @@
 // Application state: the route, the job list and the selected job.
 
-import { address, route } from "./address.js";
+import { address, parameter, route, setParameters } from "./address.js";
 import { get, jobPath } from "./api.js";
 import { connect, subscribe } from "./feed.js";
 import { batch, computed, effect, signal } from "./html.js";
@@ -8,13 +8,18 @@ import { batch, computed, effect, signal } from "./html.js";
 export { address, route };
 export const FINAL = new Set(["SUCCEEDED", "FAILED", "STOPPED", "PREEMPTED", "INTERRUPTED"]);
 export const PAGE = 50;
+export const MAX_FILTER_LENGTH = 200;
 const SERIES_EVERY_MS = 2000;
 
 export const jobs = signal(null);
 export const listIsPolled = signal(false);
 export const total = signal(0);
-export const skip = signal(0); // newer jobs than those listed
-export const filter = signal("");
+export const listed = signal(null); // the `words` and `skip` to which `jobs` is the answer
+export const listError = signal(null);
+export const filter = computed(() => parameter("q").slice(0, MAX_FILTER_LENGTH));
+export const skip = computed(() => PAGE * (/^[1-9]\d{0,3}$/.test(parameter("page")) ? parameter("page") - 1 : 0)); // newer jobs than those wanted
+const showsList = computed(() => !route.value.job && !route.value.part);
+const knownJobs = new Set();
 export const link = signal("connecting");
 export const lostAt = signal(null);
 export const jobHistory = signal(null);
@@ -23,25 +28,19 @@ export const series = signal(null);
 export const loadError = signal(null);
 export const over = computed(() => FINAL.has(now.value?.state));
 
-export async function loadJobs(from = skip.value) {
-  const [before, words] = [skip.value, filter.value.trim()];
-  skip.value = from;
-  const { value } = await get(`/api/jobs?limit=${PAGE}&skip=${from}${words && `&q=${encodeURIComponent(words)}`}`);
-  if (skip.value !== from || filter.value.trim() !== words) return; // superseded by a newer request
-  if (!value) {
-    skip.value = before;
-    return;
-  }
-  if (from && !value.jobs.length) { // the list has shrunk
-    loadJobs(0);
-    return;
-  }
+export async function loadJobs() {
+  const [from, words] = [skip.peek(), filter.peek().trim()];
+  const { value, old, error } = await get(`/api/jobs?limit=${PAGE}&skip=${from}${words && `&q=${encodeURIComponent(words)}`}`);
+  if (!showsList.value || skip.value !== from || filter.value.trim() !== words) return; // superseded by a newer request
+  listError.value = old ? "The coordinator is not responding." : error;
+  if (listError.value) return;
+  if (from && !value.jobs.length) return setParameters({ page: null }); // the list has shrunk
+  if (!jobs.value && value.total === 1 && !location.hash) location.replace(address(value.jobs[0].job)); // only on arrival
+  for (const { job } of value.jobs) knownJobs.add(job);
   batch(() => {
-    jobs.value = value.jobs;
-    total.value = value.total;
+    [jobs.value, total.value, listed.value] = [value.jobs, value.total, { words, skip: from }];
     listIsPolled.value = Boolean(value.read_only);
   });
-  if (value.total === 1 && !words && !route.value.job && !location.hash) location.replace(address(value.jobs[0].job));
 }
 
 async function loadJob(id) {
@@ -83,11 +82,11 @@ function refreshSeries({ job, state }) {
 
 let filterTimer = null;
 
-/** Only the server knows whether a job that has changed still matches. */
+/** Only the server knows whether a job that has changed still matches, and how a new job shifts a later page. */
 function refilter() {
   filterTimer ??= setTimeout(() => {
     filterTimer = null;
-    if (!route.value.job) loadJobs();
+    if (showsList.value) loadJobs();
   }, SERIES_EVERY_MS);
 }
 
@@ -98,16 +97,24 @@ async function followOnlyJob() {
   if (value?.total === 1 && route.value.job === job && value.jobs[0].job !== job) location.replace(address(value.jobs[0].job));
 }
 
+function receiveRow(row) {
+  const list = jobs.value ?? [];
+  const before = list.find(({ job }) => job === row.job);
+  const isNew = !knownJobs.has(row.job);
+  knownJobs.add(row.job);
+  if (before) jobs.value = list.map((one) => (one === before ? row : one));
+  if (!showsList.value) return;
+  if (filter.value.trim() ? ["state", "reason", "bad_loss"].some((key) => before?.[key] !== row[key]) : isNew && skip.value) refilter();
+  else if (!before && !skip.value && !(row.submitted < list[0]?.submitted)) loadJobs(); // older ones are on other pages
+}
+
 function receive(event, data) {
   if (event === "link") {
     if (data === "live" && link.value === "lost") route.value.job ? followOnlyJob() : loadJobs();
     link.value = data;
     lostAt.value = data === "lost" ? lostAt.value ?? Date.now() : null;
   } else if (event === "line") {
-    const list = jobs.value ?? [];
-    if (filter.value.trim() && list.find((one) => one.job === data.job)?.state !== data.state) refilter();
-    else if (list.some((one) => one.job === data.job)) jobs.value = list.map((one) => (one.job === data.job ? data : one));
-    else if (jobs.value && !skip.value && !(data.submitted < list[0]?.submitted)) loadJobs(); // older ones are on other pages
+    receiveRow(data);
   } else if (data.job === route.value.job) {
     batch(() => {
       loadError.value = null;
@@ -129,6 +136,7 @@ export function start() {
     if (job === seen) return;
     seen = job;
     subscribe(job);
-    job ? loadJob(job) : loadJobs();
+    if (job) loadJob(job);
   });
+  effect(() => showsList.value && [skip.value, filter.value] && loadJobs());
 }
