@@ -7,7 +7,7 @@ A struct is frozen, decodes quickly with type checks, and needs no second model 
 structs too; pydantic validates only HTTP bodies.
 
 The coordinator makes most events from the agents' reports and its detectors' results. `JoinAllowed`, `NodeJoined`,
-`NodeStruck` and `NodeCleared` concern the whole cluster; see scheduling/node_quarantine.py.
+`NodeStruck`, `NodeCleared` and `NodeDrained` concern the whole cluster; see scheduling/node_quarantine.py.
 """
 
 from typing import Any, Literal
@@ -501,6 +501,14 @@ class NodeCleared(_Event, frozen=True, tag="NodeCleared"):
     who: str
 
 
+class NodeDrained(_Event, frozen=True, tag="NodeDrained"):
+    """An operator has closed the node to new jobs or, with `undo`, opened it again."""
+
+    node: str
+    who: str
+    undo: bool = False
+
+
 class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
     """A node check has finished. `incident` is the incident that caused it, or 0 for the check before the start.
 
@@ -564,6 +572,7 @@ Event = (
     | NodeJoined
     | NodeStruck
     | NodeCleared
+    | NodeDrained
     | TimerFired
     | RiskReported
     | BadLossReported

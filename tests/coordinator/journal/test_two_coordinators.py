@@ -126,3 +126,15 @@ def test_the_client_rotates_through_coordinators_and_follows_redirects() -> None
 def test_an_address_that_is_not_postgresql_is_refused(address: str) -> None:
     with pytest.raises(UsageError, match=r"postgresql|PostgreSQL"):
         PostgresStore(address)
+
+
+def test_a_node_stays_drained_under_the_next_leader(
+    serve: Callable[..., Any], agent: Any, kit: Any, schema: str
+) -> None:
+    leader = serve(journal=schema)
+    agent(leader, node="n1").report()
+    kit.eventually(lambda: leader.get("/api/nodes")["nodes"], "the node to join")
+    leader.post("/api/nodes/n1/drain")
+    leader.kill()
+    successor = serve(journal=schema, token_of=leader)
+    assert [(node["node"], node["drained"]) for node in successor.get("/api/nodes")["nodes"]] == [("n1", True)]

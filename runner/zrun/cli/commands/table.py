@@ -68,6 +68,7 @@ GROUPS: Final[dict[str, dict[str, CommandEntry]]] = {
     "Administer": {
         "coordinator": CommandEntry("admin.serve", "coordinator", "Run a coordinator for many jobs."),
         "agent": CommandEntry("admin.serve", "agent", "Join this node to a coordinator."),
+        "drain": CommandEntry("admin.drain", "drain", "Let a node finish its jobs and take no new one."),
         "token": CommandEntry("admin.token", "token", "Print an access token for a job or coordinator."),
         "completion": CommandEntry("admin.completion", "completion", "Print the completions for bash, zsh or fish."),
     },

@@ -9,6 +9,7 @@ import json
 from zrun.coordinator.api.responses import JobNode, LiveUpdate, NodeHealth
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.coordinator.nodes.conditions import find_condition, time_since_report_s
 from zrun.decisions.views.dashboard import LiveReports, live_view, rank_rows
 from zrun.decisions.views.nodes import LiveNode, gpu_statuses, node_state
 from zrun.decisions.views.ranks import NodeRows, rank_ranges
@@ -139,7 +140,6 @@ class DashboardFeed:
         `faults` counts the recent faults attributed to it, and `closed` says why no attempt may start there.
         """
         cluster = self._cluster
-        now = self._cluster.clock.now()
         node_entry = cluster.node_table.nodes.get(name)
         # The node's history across all jobs, with a strike for each fault.
         conduct = cluster.node_registry.conduct.get(name)
@@ -150,11 +150,11 @@ class DashboardFeed:
         return {
             "node": name,
             "state": node_state(job.state.nodes.get(name), live_node),
+            # A job that has ended says nothing about a node that this coordinator does not know.
+            "condition": "" if node_entry is None and job.state.has_ended else find_condition(cluster, name)[0],
             "closed": cluster.why_node_unavailable(node_entry) if node_entry is not None else "",
             "faults": len(conduct.strikes) if conduct is not None else 0,
-            "heard_s": round(max(0.0, now - node_entry.reported_at_machine_time), 3)
-            if node_entry is not None
-            else None,
+            "heard_s": time_since_report_s(cluster, name),
             "host": vitals.host,
             "cores": vitals.cores,
             "load1": round(vitals.load1, 2),

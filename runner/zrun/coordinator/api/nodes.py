@@ -1,4 +1,4 @@
-"""Routes that list the cluster's nodes, create join tokens, lift quarantines and renew leases.
+"""Routes that list the cluster's nodes, drain them, create join tokens, lift quarantines and renew leases.
 
 A node that causes faults collects *strikes*, and may be *quarantined*: no job starts there for a while. The cluster's
 `node_registry` keeps both as the node's `conduct`.
@@ -17,24 +17,34 @@ from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
 from zrun.coordinator.api.responses import ClusterNode, ClusterNodeList, JoinToken
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.state import ClusterState
-from zrun.coordinator.nodes.table import NodeEntry
+from zrun.coordinator.commands import ConflictError
+from zrun.coordinator.nodes.conditions import Condition, find_condition, time_since_report_s
+from zrun.coordinator.server.auth import GRANT
+from zrun.core.auth.tokens import Scope
 from zrun.core.errors import NotFoundError
-from zrun.decisions.events import NodeCleared
+from zrun.decisions.events import NodeCleared, NodeDrained
 from zrun.decisions.views.nodes import gpu_statuses
+from zrun.wire.report import Vitals
 
 
 class JoinBody(RequestBody):
     valid_s: Annotated[float, Field(gt=0, le=1e7)] = 3600.0
 
 
+class DrainBody(RequestBody):
+    undo: bool = False
+
+
 def nodes_router(cluster: Cluster, admission: Admission) -> APIRouter:
     router = APIRouter(prefix="/api/nodes", tags=["nodes"], route_class=DocumentedRoute)
 
     @router.get("")
-    async def nodes() -> ClusterNodeList:
+    async def nodes(request: Request) -> ClusterNodeList:
         """List nodes. `state` is ok, closed (not schedulable; see `reason`) or away (disconnected)."""
+        grant = request.scope.get(GRANT)
         return {
-            "nodes": [_describe_node(cluster, node_entry) for _, node_entry in sorted(cluster.node_table.nodes.items())]
+            "nodes": [_describe_node(cluster, node) for node in sorted(_known_nodes(cluster))],
+            "may_drain": cluster.scheduler.is_multi_job and grant is not None and grant.scope is Scope.ADMIN,
         }
 
     @router.post("/join-token", status_code=201)
@@ -46,13 +56,21 @@ def nodes_router(cluster: Cluster, admission: Admission) -> APIRouter:
     @router.post("/{node}/clear", status_code=202)
     async def clear(node: str, request: Request) -> ClusterNode:
         """Clear the node's fault count and lift its quarantine."""
-        if node not in cluster.node_table.nodes:
-            raise NotFoundError(f"no node {node[:80]!r} on this coordinator", "`zrun ls --nodes` lists all nodes")
-        who = f"http {request.client.host}" if request.client else "http"
+        _require_known(cluster, node)
         # The event belongs to no job. Once it is committed, the scheduler must run again to offer the node.
-        await cluster.until_committed(cluster.emit(None, NodeCleared(node, who)))
+        await cluster.until_committed(cluster.emit(None, NodeCleared(node, _sender(request))))
         cluster.scheduler.mark_outdated()
-        return _describe_node(cluster, cluster.node_table.nodes[node])
+        return _describe_node(cluster, node)
+
+    @router.post("/{node}/drain", status_code=202)
+    async def drain(node: str, request: Request, body: DrainBody | None = None) -> ClusterNode:
+        """Let the node finish its jobs and take no new one. `undo` opens it again."""
+        if not cluster.scheduler.is_multi_job:
+            hint = "set placement.exclude to keep the job off a node"
+            raise ConflictError("this coordinator serves a single job, so its nodes cannot be drained", hint)
+        _require_known(cluster, node)
+        await cluster.until_committed(cluster.drain(NodeDrained(node, _sender(request), (body or DrainBody()).undo)))
+        return _describe_node(cluster, node)
 
     return router
 
@@ -71,29 +89,45 @@ def lease_router(cluster: Cluster) -> APIRouter:
     return router
 
 
-def _describe_node(cluster: ClusterState, node_entry: NodeEntry) -> ClusterNode:
-    now = cluster.clock.now()
-    vitals = node_entry.vitals
-    conduct = cluster.node_registry.conduct.get(node_entry.node)
+def _known_nodes(cluster: ClusterState) -> set[str]:
+    """A drained node stays known while its agent is off, even to a coordinator that has restarted."""
+    return cluster.node_table.nodes.keys() | cluster.node_registry.drained
 
-    reason = cluster.why_node_unavailable(node_entry)
-    state = "closed" if reason else "ok"
-    if not node_entry.connected:
+
+def _require_known(cluster: ClusterState, node: str) -> None:
+    if node not in _known_nodes(cluster):
+        raise NotFoundError(f"no node {node[:80]!r} on this coordinator", "`zrun ls --nodes` lists all nodes")
+
+
+def _sender(request: Request) -> str:
+    return f"http {request.client.host}" if request.client else "http"
+
+
+def _describe_node(cluster: ClusterState, node: str) -> ClusterNode:
+    node_entry = cluster.node_table.nodes.get(node)
+    vitals = node_entry.vitals if node_entry is not None else Vitals()
+    conduct = cluster.node_registry.conduct.get(node)
+
+    condition, reason = find_condition(cluster, node)
+    state = "ok" if condition is Condition.OK else "closed"
+    if node_entry is None or not node_entry.connected:
         state = "away"
-        reason = node_entry.disconnect_reason or "no report since the coordinator started"
 
     return {
-        "node": node_entry.node,
+        "node": node,
         "state": state,
+        "condition": condition,
         "reason": reason,
-        "jobs": sorted(job for job in cluster.jobs_by_node.get(node_entry.node, ()) if job in cluster.unfinished_jobs),
+        "drained": node in cluster.node_registry.drained,
+        "heard_s": time_since_report_s(cluster, node),
+        "jobs": sorted(job for job in cluster.jobs_by_node.get(node, ()) if job in cluster.unfinished_jobs),
         "gpus": vitals.gpus,
         "gpu_status": gpu_statuses(vitals),
         "cores": vitals.cores,
         "memory_bytes": vitals.memory_bytes,
         "host": vitals.host,
         "faults": len(conduct.strikes) if conduct else 0,
-        "quarantine_left_s": round(max(0.0, conduct.until - now), 1) if conduct else 0.0,
+        "quarantine_left_s": round(max(0.0, conduct.until - cluster.clock.now()), 1) if conduct else 0.0,
     }
 
 

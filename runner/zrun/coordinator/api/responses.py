@@ -208,6 +208,8 @@ class RankList(TypedDict):
 class NodeFields(TypedDict):
     node: str
     state: str
+    condition: str  # the word that is shown for the node: ok, unreachable, drained and so on
+    heard_s: float | None  # the time since its last report
     host: str
     gpus: int
     gpu_status: list[GpuStatus]
@@ -218,7 +220,6 @@ class NodeFields(TypedDict):
 
 class NodeHealth(NodeFields):
     closed: str  # why no attempt may start on the node, or ""
-    heard_s: float | None  # the time since its last report
     load1: float
     memory_free_bytes: int
     standbys: list[int]
@@ -269,10 +270,12 @@ class ClusterNode(NodeFields):
     reason: str
     jobs: list[str]
     quarantine_left_s: float
+    drained: bool
 
 
 class ClusterNodeList(TypedDict):
     nodes: list[ClusterNode]
+    may_drain: bool  # this is a standing cluster, and the request has the admin's rights
 
 
 class JoinToken(TypedDict):

@@ -27,7 +27,7 @@ from zrun.coordinator.nodes.event_summary import Assignment
 from zrun.coordinator.nodes.orders import Link, PeerKeys
 from zrun.coordinator.nodes.reports import derive_events
 from zrun.coordinator.nodes.table import NodeEntry
-from zrun.decisions.events import NodeGone, NodeHeard, Waits
+from zrun.decisions.events import NodeDrained, NodeGone, NodeHeard, Waits
 from zrun.decisions.job.membership.nodes import DEAD
 from zrun.decisions.scheduling.allocation import JobAllocation
 from zrun.wire.beats import pack
@@ -224,6 +224,15 @@ class Cluster(ClusterState):
         with contextlib.closing(self.scheduler.allocation_rounds()) as rounds:
             for allocations in rounds:
                 self._apply_allocations(allocations)
+
+    def drain(self, event: NodeDrained) -> int:
+        """Journal that a node is drained or open again, and return the event's number."""
+        event_number = self.emit(None, event)
+        self.log.info("node opened" if event.undo else "node drained", node=event.node, why=f"asked by {event.who}")
+        # A waiting job may have been offered the node already, and must lose it before it can start there.
+        self.scheduler.mark_outdated()
+        self.schedule()
+        return event_number
 
     def _apply_allocations(self, allocations: dict[str, JobAllocation]) -> None:
         """Apply all revocations first, so that no job starts on a node that another job still considers its own."""

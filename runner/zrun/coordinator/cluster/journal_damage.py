@@ -15,7 +15,7 @@ from zrun.core.release import stamp
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 
-_NODE_EVENTS: Final = (b"JoinAllowed", b"NodeJoined", b"NodeStruck", b"NodeCleared")
+_NODE_EVENTS: Final = (b"JoinAllowed", b"NodeJoined", b"NodeStruck", b"NodeCleared", b"NodeDrained")
 """Tags of the cluster's events that no job sees."""
 
 

@@ -35,6 +35,7 @@ from zrun.decisions.events import (
     Event,
     JoinAllowed,
     NodeCleared,
+    NodeDrained,
     NodeGone,
     NodeHeard,
     NodeJoined,
@@ -170,8 +171,8 @@ class EventPipeline:
             record = self._state.environments.open(entry, self._file_writer, self._state.node_table, self._state.clock)
             self._state.jobs[record.id] = record
             recipients = [record]
-        elif isinstance(entry.event, JoinAllowed | NodeJoined | NodeStruck | NodeCleared):
-            # The registry keeps the join tokens, and the faults ("strikes") that count towards a node's quarantine.
+        elif isinstance(entry.event, JoinAllowed | NodeJoined | NodeStruck | NodeCleared | NodeDrained):
+            # The registry keeps the join tokens, the drained nodes, and the faults that count towards a quarantine.
             self._state.node_registry.handle(entry.event, entry.at)
             # Of these events, jobs need only NodeCleared, which lets them use an excluded node again.
             recipients = self._jobs_excluding(entry.event.node, entry.n) if isinstance(entry.event, NodeCleared) else []

@@ -14,7 +14,7 @@ from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.decisions.events import NodeGone
 from zrun.decisions.job.membership.drain import replacements_wanted
-from zrun.decisions.job.membership.nodes import DEAD, occupied_nodes, unusable_nodes
+from zrun.decisions.job.membership.nodes import DEAD, is_member, occupied_nodes, unusable_nodes
 from zrun.decisions.job.membership.placement import check_placement
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.membership.size import required_nodes
@@ -108,6 +108,11 @@ class Scheduler:
             return f"could not start this job: {member.unfit}"
         if member is not None and member.excluded and member.boot == node_entry.boot:
             return f"is excluded: {member.excluded}"
+
+        # A drained node serves only the restarts of a job that was running there. A resume counts as a new job.
+        is_own_node = job.state.stage is not Stage.WAITING and is_member(job.state, node)
+        if node in self._cluster.node_registry.drained and not is_own_node:
+            return "is drained"
 
         # An embedded job has no other nodes to wait for, so it may start even on a node that is in quarantine. But
         # while it runs, it must not add such a node.

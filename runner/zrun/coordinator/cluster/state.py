@@ -23,7 +23,7 @@ class ClusterState:
     """The part of `Cluster` for code that only reads. Such code must not modify the objects that it holds.
 
     `node_table` has what each node has reported, and `order_book` what each has been ordered. `node_registry` has the
-    journaled join tokens, faults and quarantines.
+    journaled join tokens, faults, quarantines and drained nodes.
     """
 
     def __init__(

@@ -64,6 +64,7 @@ from zrun.decisions.events import (
     JoinAllowed,
     LeasesExtended,
     NodeCleared,
+    NodeDrained,
     NodeGone,
     NodeHeard,
     NodeJoined,
@@ -266,8 +267,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
 
         case Waits():
             context.job.waits = event.why
-        # Timers fire after every event anyway. The other three events concern the cluster, not this job.
-        case TimerFired() | JoinAllowed() | NodeJoined() | NodeStruck():
+        # Timers fire after every event anyway. The other four events concern the cluster, not this job.
+        case TimerFired() | JoinAllowed() | NodeJoined() | NodeStruck() | NodeDrained():
             pass
     return ""
 

@@ -1,16 +1,17 @@
-"""Quarantines nodes that fail repeatedly, and tracks join tokens.
+"""Quarantines nodes that fail repeatedly, and tracks drained nodes and join tokens.
 
 This cluster-wide state changes only through journaled events, so it survives a coordinator restart. It stores token
 digests, never tokens.
 
 Each fault that a node causes is a *strike*. Too many put the node in *quarantine*, during which no job starts on it.
+An operator may *drain* a node, which then finishes its jobs and takes no new one.
 A *join token* admits one new agent to the cluster.
 """
 
 from dataclasses import dataclass, field
 from typing import Final
 
-from zrun.decisions.events import Event, JoinAllowed, NodeCleared, NodeJoined, NodeStruck
+from zrun.decisions.events import Event, JoinAllowed, NodeCleared, NodeDrained, NodeJoined, NodeStruck
 
 STRIKES: Final = 3
 WITHIN_S: Final = 3600.0
@@ -50,12 +51,13 @@ class FaultHistory:
 
 @dataclass(slots=True)
 class NodeRegistry:
-    """Join tokens and node fault histories. Pass every cluster-level event to `handle`."""
+    """Join tokens, node fault histories and drained nodes. Pass every cluster-level event to `handle`."""
 
     invitations: dict[str, JoinToken] = field(default_factory=dict)
     """By the digest of the join token."""
     conduct: dict[str, FaultHistory] = field(default_factory=dict)
     """The fault history of each node, by its name."""
+    drained: set[str] = field(default_factory=set)
 
     def handle(self, event: Event, now: float) -> None:
         match event:
@@ -72,6 +74,10 @@ class NodeRegistry:
                 self.strike(event.node, event.why, now, hardware=event.hardware)
             case NodeCleared():
                 self.conduct.pop(event.node, None)
+            case NodeDrained(undo=True):
+                self.drained.discard(event.node)
+            case NodeDrained():
+                self.drained.add(event.node)
             case _:
                 pass
 

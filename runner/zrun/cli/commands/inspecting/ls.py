@@ -280,4 +280,4 @@ def _node_cells(node: dict[str, Any]) -> list[str]:
     if node["quarantine_left_s"]:
         reason += f", {node['quarantine_left_s'] / 60:.0f} min left; release it with --clear {node['node']}"
     memory = f"{node['memory_bytes'] / (1 << 30):.0f} GiB"
-    return [node["node"], node["state"], str(node["gpus"]), memory, ", ".join(node["jobs"]) or "-", reason]
+    return [node["node"], node["condition"], str(node["gpus"]), memory, ", ".join(node["jobs"]) or "-", reason]

@@ -328,7 +328,7 @@ def _rank_state_word(rank: RankStatus, node: NodeStatus, exit_kind: str) -> str:
     if state != "alive":
         return state
     if node["state"] != "ok":
-        return node["state"]
+        return "unreachable" if node["state"] in {"silent", "gone"} else node["state"]
     if _is_exiting(rank):
         return "exiting"
     return (describe_stall(rank) or "ok") if rank["watched"] else "not watched"
