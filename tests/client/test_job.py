@@ -33,6 +33,7 @@ def test_status_logs_stop_and_wait(make_run, coordinator, write_log):
         ({"step": 90}, {"checkpoints": [OLD, {"step": 50, "tier": "disk"}]}, 101, "has not saved"),
         ({}, {"save_failures": [{"step": 7, "error": "disk full"}]}, 1, "step 7 failed: disk full"),
         ({}, {"attempt": 2}, 1, "attempt 1 ended before it saved"),
+        ({}, {"attempt": 2, "checkpoints": [{"step": 7, "tier": "disk", "attempt": 2}]}, 1, "ended before it saved"),
         ({"state": "STARTING"}, {}, 2, "while it is STARTING"),
         ({"nodes": [{"ranks": [{"can_save": False}]}]}, {}, 2, "cannot save on request"),
     ],

@@ -126,39 +126,30 @@ class Job:
 
     def save(self, timeout: float | None = None) -> int:
         """Request a checkpoint, wait until a new one is committed, and return its step. Training continues."""
+        from zrun.decisions.views.command_forecast import forecast_save
+        from zrun.decisions.views.save_outcome import find_outcome, take_mark
+
         self._target.check_chosen()
         before = self.status()
         if before.finished or not before.live:
             raise UsageError(f"{self.id} is not live ({before.state})", self._target.resume_hint())
         if "slurm_job" in before.raw:
             raise UsageError(f"{self.id} has no ranks to ask for a save", self._target.resume_hint())
-        if before.state is not JobState.RUNNING:
-            raise UsageError(f"{self.id} cannot save while it is {before.state}", "try again once it is RUNNING")
-        if any(rank.get("can_save") is False for node in before.raw["nodes"] for rank in node["ranks"]):
-            raise UsageError(
-                f"{self.id} cannot save on request: it is not in a training loop whose state zrun saves",
-                "use Session or a framework integration; see docs/reference/checkpoints.md",
-            )
+        view = decode_status(before.raw)
+        if (forecast := forecast_save(view))["refused"]:
+            raise UsageError(forecast["text"], forecast["then"])
 
+        mark = take_mark(view)
         with self._target.client() as client:
             client.send_command(self.id, "save")
-        # Either zrun commits a checkpoint, or the script writes one in its own format.
-        for status in self._poll(timeout, "saved"):
-            new_saves = _new_saves(before, status, "checkpoints")
-            if saved_steps := [save["step"] for save in new_saves if save["tier"] != "memory"]:
-                return int(max(saved_steps))
-            script_save = status.raw.get("script_checkpoint")
-            if (
-                script_save
-                and script_save != before.raw.get("script_checkpoint")
-                and script_save["step"] >= before.step
-            ):
-                return int(script_save["step"])
-            if failures := _new_saves(before, status, "save_failures"):
-                raise CheckpointError(f"the save of step {failures[-1]['step']} failed: {failures[-1]['error']}")
-            if status.finished or status.attempt > before.attempt or _is_queued(status):
-                break
-        raise CheckpointError(f"attempt {before.attempt} ended before it saved", f"see `zrun status {self.id}`")
+        outcomes = (
+            find_outcome(mark, decode_status(status.raw), is_queued=_is_queued(status))
+            for status in self._poll(timeout, "saved")
+        )
+        outcome = next(outcome for outcome in outcomes if outcome["state"] != "waiting")
+        if outcome["step"] is None:
+            raise CheckpointError(outcome["text"], f"see `zrun status {self.id}`" if outcome["state"] == "lost" else "")
+        return outcome["step"]
 
     def logs(
         self,
@@ -212,13 +203,6 @@ def _is_queued(status: Status) -> bool:
     """Whether the job waits for Slurm, as opposed to running where it cannot be reached."""
     # `condition` is set when the state is only the last known one, because no coordinator answers.
     return "slurm_job" in status.raw and not status.raw["condition"]
-
-
-def _new_saves(before: Status, after: Status, key: str) -> list[dict[str, Any]]:
-    """Return the new saves under `key`, except those of earlier steps that were still being written."""
-    old = before.raw.get(key, [])
-    # `before.step` may have been in progress, so a save of the step before it is still up to date.
-    return [save for save in after.raw.get(key, []) if save not in old and (save["step"] or 0) >= before.step - 1]
 
 
 def final_code(verdict: StatusView) -> int:

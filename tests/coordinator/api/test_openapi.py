@@ -99,6 +99,7 @@ def test_every_operation_returns_its_declared_model(show, client):
     client.call("post", "/api/nodes/examine", json={"within_s": 0.01})
     for path in ("/api/nodes/join-token", "/api/nodes/{node}/clear", f"{JOB}/save", f"{JOB}/restart"):
         client.call("post", path)
+    client.call("get", f"{JOB}/save", params={"mark": client.call("get", f"{JOB}/forecast").json()["save_mark"]})
     client.call("post", f"{JOB}/stop", json={"now": True})
     eventually(lambda: show.now()["state"] == "STOPPED")
     client.read_everything()

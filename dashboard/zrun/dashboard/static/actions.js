@@ -1,71 +1,88 @@
-// Job actions. Each asks for confirmation and shows the equivalent command.
+// Job actions. Each asks for confirmation with the server's forecast of what it will do, and shows the equivalent command.
 
-import { jobPath, post } from "./api.js";
-import { plain } from "./format.js";
+import { ActionResult, ExitDeadline, usePolled } from "./action-result.js";
+import { get, jobPath, post } from "./api.js";
 import { html, useEffect, useRef, useState } from "./html.js";
+import { prose, sentence } from "./prose.js";
+import { mayControl } from "./session.js";
 import { address, now, over, jobHistory } from "./store.js";
 
 const ACTIONS = {
-  save: {
-    name: "Save now", title: (job) => `Save ${job} now?`, go: "Save",
-    text: "All ranks write a checkpoint at the next common step. Training continues.", line: (job) => `zrun save ${job}`,
-  },
+  save: { name: "Save now", title: (job) => `Save ${job} now?`, go: "Save" },
   stacks: {
     name: "Dump stacks", title: (job) => `Capture the stacks of ${job}?`, go: "Capture",
-    text: "Every rank records its stack trace, which takes a few milliseconds. Training continues.", line: (job) => `zrun stacks ${job}`,
+    text: "Every rank records its stack trace, which takes a few milliseconds. Training continues.",
   },
-  restart: {
-    name: "Restart", title: (job) => `Restart ${job}?`, go: "Restart",
-    text: "All ranks save at the next common step and exit; a new attempt continues from there. In a hang, zrun does not wait for that save.", line: (job) => `zrun restart ${job}`,
-  },
+  restart: { name: "Restart", title: (job) => `Restart ${job}?`, go: "Restart" },
   stop: {
     name: "Stop", title: (job) => `Stop ${job}?`, go: "Stop", danger: true,
-    text: "All ranks save at the next common step, then the job ends. It can be resumed from there.", line: (job) => `zrun stop ${job}`,
-    option: { name: "Immediately, without saving", body: { now: true }, line: " --now" },
+    option: { name: "Immediately, without saving", body: { now: true }, line: " --now", forecast: "stop_now" },
   },
 };
 
 export function Actions() {
+  const [request, setRequest] = useState(null);
+  return html`<${Offers} accepted=${setRequest} />
+    ${request && html`<${ActionResult} key=${request.at} request=${request} dismiss=${() => setRequest(null)} />`}
+    <${ExitDeadline} />`;
+}
+
+function Offers({ accepted }) {
   const [action, setAction] = useState(null);
   const { job } = now.value;
   if (over.value) {
     const { hint } = jobHistory.value;
-    if (hint) return html`<div class="actions">${hint.startsWith("zrun ") ? html`<${Line} text=${hint} />` : html`<p class="next"><b>Next</b> ${plain(hint)}</p>`}</div>`;
+    if (hint) return html`<div class="actions">${hint.startsWith("zrun ") ? html`<${Line} text=${hint} />` : html`<p class="next"><b>Next</b> ${prose(hint)}</p>`}</div>`;
     const resumable = now.value.state !== "SUCCEEDED";
     return html`<div class="actions"><${Line} text=${resumable ? `zrun resume ${job}` : `zrun describe ${job}`} /></div>`;
   }
-  if (now.value.read_only) return html`<div class="actions"><${Line} text=${`zrun status ${job}`} /></div>`;
+  if (now.value.read_only || !mayControl.value) return html`<div class="actions"><${Line} text=${`zrun status ${job}`} /></div>`;
   return html`<div class="actions">
-    ${Object.entries(ACTIONS).filter(([what]) => now.value.attempt || what === "stop").map(([what, { name, danger }]) => html`<button type="button" class=${danger ? "danger" : ""} onClick=${() => setAction(what)}>${name}</button>`)}
-    ${action && html`<${Confirmation} what=${action} done=${() => setAction(null)} />`}</div>`;
+    ${Object.entries(ACTIONS).filter(([what]) => now.value.attempt || what === "stop").map(([what, { name, danger }]) => html`<button key=${what} type="button" class=${danger ? "danger" : ""} onClick=${() => setAction(what)}>${name}</button>`)}
+    ${action && html`<${Confirmation} what=${action} accepted=${accepted} done=${() => setAction(null)} />`}</div>`;
 }
 
-function Confirmation({ what, done }) {
+/** Sends a command, unless the job has just come into a state in which it would be ignored. Resolves as `post` does. */
+async function send(job, what, body) {
+  const { value, old } = await get(jobPath(job, "/forecast"));
+  const before = value && !old ? value : { attempt: now.value.attempt }; // the lack of a forecast must not prevent a stop
+  if (before[what]?.refused) return { error: before[what].text, hint: before[what].then };
+  const response = await post(jobPath(job, `/${what}`), body);
+  return { ...response, request: { what, at: Date.now(), attempt: before.attempt, mark: before.save_mark } };
+}
+
+function Confirmation({ what, accepted, done }) {
   const box = useRef();
   const [checked, setChecked] = useState(false);
   const [result, setResult] = useState(null);
-  const { title, text, go, danger, line, option } = ACTIONS[what];
+  const { title, text, go, danger, option } = ACTIONS[what];
   const { job } = now.value;
   const name = jobHistory.value.name || job;
+  const answer = usePolled(jobPath(job, "/forecast"));
+  const forecast = text ? { text } : answer?.value?.[checked ? option.forecast : what];
+  const refusal = forecast?.refused ? { error: forecast.text, hint: forecast.then } : [result, answer].find((one) => one?.error);
   useEffect(() => box.current.showModal(), []);
   const submit = async (event) => {
     event.preventDefault();
     setResult({ busy: true });
-    const { value, error, hint } = await post(jobPath(job, `/${what}`), checked ? option.body : {});
+    const { value, error, hint, request } = await send(job, what, checked ? option.body : {});
     if (error) {
       setResult({ error, hint });
       return;
     }
     if (what === "stacks") location.assign(`${address(job, "stacks")}?taken=${value.taken}`); // the stacks arrive asynchronously
+    else accepted(request);
     box.current?.close();
   };
   return html`<dialog ref=${box} onClose=${done} aria-labelledby="asked"><form onSubmit=${submit}>
-    <h2 id="asked">${title(name)}</h2><p>${text}</p>
+    <h2 id="asked">${title(name)}</h2>
+    ${!forecast && !refusal && html`<p class="ghost" aria-busy="true"></p>`}
+    ${forecast && !forecast.refused && html`<p>${prose(forecast.text)} <b>${prose(forecast.then)}</b></p>`}
+    ${refusal && html`<p class="error" role="alert">${prose(refusal.error.replace(/\.?$/, "."))} ${sentence(refusal.hint)}</p>`}
     ${option && html`<label class="check"><input type="checkbox" checked=${checked} onChange=${(e) => setChecked(e.target.checked)} /> ${option.name}</label>`}
-    ${line && html`<p class="dim">Equivalent command</p><${Line} text=${line(job) + (checked ? option.line : "")} />`}
-    ${result?.error && html`<p class="error" role="alert">${result.error} ${result.hint}</p>`}
+    <p class="dim">Equivalent command</p><${Line} text=${`zrun ${what} ${job}${checked ? option.line : ""}`} />
     <footer><button type="button" onClick=${() => box.current.close()}>Cancel</button>
-      <button type="submit" class=${danger ? "go danger" : "go"} disabled=${result?.busy}>${go}</button></footer></form></dialog>`;
+      <button type="submit" class=${danger ? "go danger" : "go"} disabled=${!(forecast || answer) || forecast?.refused || result?.busy}>${go}</button></footer></form></dialog>`;
 }
 
 /** A command to copy. */

@@ -20,21 +20,25 @@ export function Attempts() {
     ${list.length > 8 && html`<button type="button" class="more" onClick=${() => showAll(!all)}>${all ? "Fewer" : `All ${list.length} attempts`}</button>`}</section>`;
 }
 
-function Row({ one, open, toggle }) {
-  const { job, now_s: time } = now.value;
-  const incident = one.cause?.replace("incident ", "");
+/** Where an attempt has resumed from, and what was verified. */
+export function describeOrigin(one) {
   const parts = (agreed) => Object.keys(one.resume_checks ?? {}).filter((part) => one.resume_checks[part] === agreed);
   const checked = parts(false).includes("newest") ? ", not from its newest save"
     : parts(false).length ? `, with different ${parts(false).join(" and ")}`
     : parts(true).length === 3 ? ", verified" : parts(true).length ? `, only ${parts(true).join(" and ")} verified` : "";
-  const from = one.started_over ? "the beginning, without its checkpoint" : one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
+  return one.started_over ? "the beginning, without its checkpoint" : one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
     : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";
+}
+
+function Row({ one, open, toggle }) {
+  const { job, now_s: time } = now.value;
+  const incident = one.cause?.replace("incident ", "");
   const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;
   const last = Math.max(one.completed_step ?? one.last_step ?? 0, running ? now.value.step - 1 : 0);
   const steps = one.watched === false ? "not watched" : one.end_unseen && one.first_step ? `from ${number(one.first_step)}` : !last || last < one.first_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
   return html`<tr><th scope="row">${one.attempt}</th>
     <td>${OUTCOMES[one.outcome] ?? (over.value ? "interrupted" : "running")}${incident && html` · <a href=${address(job, "incidents", incident)}>incident ${incident}</a>`}</td>
-    <td class="num">${steps}</td><td class="wide">${from}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>
+    <td class="num">${steps}</td><td class="wide">${describeOrigin(one)}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>
     <td class="num">${span((one.ended_at_s ?? now.value.ended_at_s ?? time) - one.ordered_at_s)}</td>
     <td>${one.outcome && html`<button type="button" class="plain" aria-expanded=${open} aria-label=${`How the ranks of attempt ${one.attempt} ended`} onClick=${toggle}>ranks</button>`}</td></tr>
     ${open && html`<tr class="inner"><td colspan="7"><${Ends} job=${job} attempt=${one.attempt} /></td></tr>`}`;

@@ -6,6 +6,7 @@ import { address, now, over, jobHistory } from "./store.js";
 import { withoutHeadline, clock, count, describeIncident, plain, span } from "./format.js";
 
 const FEW = 4;
+const SUSPECTED = { RECOVERING: "a restart is under way", STOPPING: "the job is stopping" };
 
 /** The incident that is open, or the one that ended the job. */
 export function currentIncident() {
@@ -21,7 +22,7 @@ export function Now() {
   const then = withoutHeadline(last.decision, last.headline);
   const known = withoutHeadline(now.value.reason, last.headline).includes(then); // already in the header
   return html`<section class=${`card cause ${last.suspicion ? "warn" : "bad"}`} aria-labelledby="cause">
-    <p class="dim">${last.suspicion ? "Suspected; no action taken yet" : over.value ? "What ended the job" : "Current incident"} · ${clock(last.at)}</p>
+    <p class="dim">${last.suspicion ? `Suspected; ${SUSPECTED[now.value.state] ?? "no action taken yet"}` : over.value ? "What ended the job" : "Current incident"} · ${clock(last.at)}</p>
     <h2 id="cause"><a href=${address(now.value.job, "incidents", last.id)}>${what}</a></h2>
     ${where && html`<p class="where">${where}</p>`}
     ${last.frames?.length > 0 && html`<pre tabindex="0" aria-label="Where it happened">${plain(last.frames.join("\n"))}</pre>`}

@@ -19,12 +19,12 @@ from zrun.coordinator.api.metrics import Metrics
 from zrun.coordinator.api.nodes import lease_router, nodes_router
 from zrun.coordinator.api.openapi import DocumentedApp, DocumentedRoute
 from zrun.coordinator.api.profiles import profiles_router
-from zrun.coordinator.api.responses import ErrorResponse, Health
+from zrun.coordinator.api.responses import ErrorResponse, Health, SessionScope
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.api.workload_access import workload_guard
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import Commands
-from zrun.coordinator.server.auth import STILL_AUTHORIZED, rate_limit_response
+from zrun.coordinator.server.auth import GRANT, STILL_AUTHORIZED, rate_limit_response
 from zrun.coordinator.server.body_limit import limit_body
 from zrun.coordinator.server.event_stream import Events, EventStream, event, to_json
 from zrun.coordinator.server.hidden_secrets import hide_secrets
@@ -184,6 +184,11 @@ def login_router(keys: Keys, rate_limiter: AuthRateLimiter) -> APIRouter:
             secure=request.url.scheme == "https",
         )
         return response
+
+    @router.get("/api/session", tags=["queries"])
+    async def session(request: Request) -> SessionScope:
+        """Return the scope of the request's token or cookie, such as admin or viewer."""
+        return {"scope": request.scope[GRANT].scope}
 
     @router.post("/logout", tags=["queries"], status_code=204)
     async def logout() -> Response:

@@ -1,21 +1,23 @@
 # ruff: noqa: FAST003, RUF012 - {job} in a path is read by the dependency that finds the job; pydantic copies defaults
-"""POST routes that submit and control jobs. A command is acknowledged once it is journaled."""
+"""Routes that submit and control jobs. A command is acknowledged once it is journaled."""
 
 from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Request
+from fastapi import APIRouter, Query, Request
 from pydantic import AfterValidator, Field
 
 from zrun.coordinator.api.agents import request_stacks
 from zrun.coordinator.api.job_queries import job_finder
 from zrun.coordinator.api.launch_routes import CATCHABLE_SIGNALS, accept_command
 from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
-from zrun.coordinator.api.responses import CommandAccepted, JobAccepted, StacksRequested
+from zrun.coordinator.api.responses import CommandAccepted, Forecasts, JobAccepted, SaveReport, StacksRequested
 from zrun.coordinator.api.stacks import folder_of
 from zrun.coordinator.commands import Commands, ConflictError
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.decisions.views.command_forecast import forecast_restart, forecast_save, forecast_stop
+from zrun.decisions.views.save_outcome import MARK_PATTERN, find_outcome, take_mark
 
 
 class Submission(RequestBody):
@@ -107,7 +109,31 @@ def job_commands_router(commands: Commands) -> APIRouter:
             raise ConflictError(f"no node of {record.id} is connected", f"zrun status {record.id}")
         return {"job": record.id, "taken": name, "nodes": nodes}
 
+    _add_queries(router, requested_job)
     return router
+
+
+def _add_queries(router: APIRouter, requested_job: Any) -> None:
+    @router.get("/{job}/forecast")
+    async def forecast(record: JobRecord = requested_job) -> Forecasts:
+        """Say what a save, a restart or a stop would do now, or why the command line would refuse it."""
+        status = record.views.status()
+        return {
+            "job": record.id,
+            "attempt": status["attempt"],
+            "save": forecast_save(status),
+            "restart": forecast_restart(status),
+            "stop": forecast_stop(status),
+            "stop_now": forecast_stop(status, now=True),
+            "save_mark": take_mark(status),
+        }
+
+    @router.get("/{job}/save")
+    async def save_outcome(
+        mark: Annotated[str, Query(pattern=MARK_PATTERN, max_length=1000)], record: JobRecord = requested_job
+    ) -> SaveReport:
+        """Return what has become of a save. `mark` is the forecast's `save_mark` from just before the request."""
+        return {"job": record.id, **find_outcome(mark, record.views.status())}
 
 
 def _options(body: _SignalBody | None) -> dict[str, Any]:

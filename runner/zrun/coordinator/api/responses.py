@@ -4,6 +4,8 @@ from typing import Any, NotRequired
 
 from typing_extensions import TypedDict
 
+from zrun.decisions.views.command_forecast import Forecast
+from zrun.decisions.views.save_outcome import SaveOutcome
 from zrun.decisions.views.schema import (
     ExitGroup,
     GpuStatus,
@@ -25,6 +27,10 @@ class ErrorResponse(TypedDict):
 
     error: str
     hint: NotRequired[str]
+
+
+class SessionScope(TypedDict):
+    scope: str
 
 
 class Health(TypedDict):
@@ -188,6 +194,22 @@ class DashboardState(TypedDict):
     job: str
     story: JobHistory
     now: LiveUpdate
+
+
+class Forecasts(TypedDict):
+    """What each command would do now. `save_mark` serves to ask for the outcome of a save that is requested next."""
+
+    job: str
+    attempt: int
+    save: Forecast
+    restart: Forecast
+    stop: Forecast
+    stop_now: Forecast
+    save_mark: str
+
+
+class SaveReport(SaveOutcome):
+    job: str
 
 
 class JobSettings(TypedDict):

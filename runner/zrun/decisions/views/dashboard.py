@@ -14,8 +14,13 @@ from typing import Any, Final, NamedTuple, cast
 from zrun.core.diagnosis.failure import FailureKind
 from zrun.core.diagnosis.risk_consequences import consequence_of
 from zrun.decisions.hang.wait_cause import Standings
+from zrun.decisions.job.end import STOP
+from zrun.decisions.job.hung_restart import SKIP_SAVE
+from zrun.decisions.job.membership.nodes import members
+from zrun.decisions.job.recovery.faults import PATIENCE
 from zrun.decisions.job.recovery.script_saves import script_checkpoint
 from zrun.decisions.job.state import Incident, Job
+from zrun.decisions.transitions import LEAVING
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.cache import attempt_summary
 from zrun.decisions.views.checkpoints import checkpoints_view, common_snapshot_step
@@ -33,6 +38,7 @@ from zrun.decisions.views.save_time import SaveSeconds
 from zrun.decisions.views.schema import ExitGroup, ExitStatus, JobHistory, LiveStatus, PlacedRank, TruncatedIncident
 from zrun.decisions.views.standstill import ADVANCING, Standstill
 from zrun.decisions.views.status import overdue_view, reached_step, restarts_view, risks_view, wall_times
+from zrun.wire.order import End
 
 _MOST_ATTEMPTS: Final = 200
 _MOST_INCIDENTS: Final = 200
@@ -102,11 +108,23 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "resume_point": resume_point_view(
             job, common_snapshot_step(reports.node_snapshots), reports.missing_mirrors, reports.mirrored_step
         ),
+        "exit_within_s": _time_to_exit(job, now),
         "ranks": ranks,
         "rows": rank_rows(job, reports, 0, _FEW_RANKS) if ranks["count"] <= _FEW_RANKS else [],
         "now_s": round(now, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
     }
+
+
+def _time_to_exit(job: Job, now: float) -> float | None:
+    request = job.pending_stop
+    # After Ctrl-C, the grace period goes on for as long as the script saves.
+    if job.stage not in LEAVING or request is None or request.how is End.KILL or request.signal == "INT":
+        return None
+    has_reached_save = any(node.stopped_at is not None for node in members(job))
+    timers = (STOP,) if has_reached_save else (STOP, SKIP_SAVE, PATIENCE)
+    deadlines = [job.timers[name] for name in timers if name in job.timers]
+    return round(max(0.0, min(deadlines) - now), 1) if deadlines else None
 
 
 def history_view(job: Job, *, submitted_unix: float | None = None, pauses: Pauses = NO_PAUSES) -> JobHistory:

@@ -80,7 +80,7 @@ def resume_point_view(
 
     stop_reason = find_stop_reason(job) if is_live and point.source is not ResumeKind.START else ""
     if stop_reason:
-        text = f"stop, because {stop_reason}. `zrun resume {job.job}` would {text}"
+        text = _describe_stop(stop_reason, job.job) + text
 
     # Find the reason, if there is one, why the snapshot would not survive the loss of a node.
     missing_mirror = None
@@ -116,6 +116,15 @@ def resume_point_view(
     if stop_reason:
         view["stop_reason"] = stop_reason
     return view
+
+
+def _describe_stop(stop_reason: str, job: str) -> str:
+    return f"stop, because {stop_reason}. `zrun resume {job}` would "
+
+
+def describe_requested_resume(point: ResumePointStatus, job: str) -> str:
+    """Return the point's text for a restart that the user asks for. Only an automatic one stops for a `stop_reason`."""
+    return point["text"].removeprefix(_describe_stop(point.get("stop_reason", ""), job))
 
 
 def _fallback_view(job: Job, snapshot_step: int | None) -> FallbackStatus | None:

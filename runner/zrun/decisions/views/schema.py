@@ -645,6 +645,8 @@ class LiveStatus(JobProgress):
     left_behind: list[str]
     memory_copy: CheckpointStatus | None
     resume_point: NotRequired[ResumePointStatus | None]
+    exit_within_s: NotRequired[float | None]
+    """During a stop or a requested restart, the time until the remaining ranks are killed."""
     ranks: RankGrid
     rows: list[PlacedRank]
     now_s: float

@@ -1,5 +1,7 @@
 """`zrun stop`, `zrun save` and `zrun restart`: send the request to a live job's coordinator."""
 
+from typing import Final
+
 import click
 
 from zrun.cli.commands.job_choice import announce_choice
@@ -10,7 +12,14 @@ from zrun.client.job import Job
 from zrun.client.lookup import Target, as_shown, find
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.states import FINAL
-from zrun.launch.stop_requests import can_save
+from zrun.decisions.views.command_forecast import Forecast, Saving, forecast_restart, forecast_stop
+
+_HOW_IT_STOPS: Final = {
+    Saving.YES: " after a save",
+    Saving.IF_RANKS_GO_ON: ", with a save only if its ranks go on",
+    Saving.NO: ", without a save by zrun",
+    Saving.NO_RANKS: "",
+}
 
 
 @click.command()
@@ -62,23 +71,25 @@ def _stop(target: Target, *, now: bool) -> Job:
     """Request the stop, and say what happens."""
     job = Job(target)
     status_before = target.status()
-    if now:
-        how = " immediately"
-    elif can_save(status_before):
-        how = " after a save"
-    else:
-        how = ", without a save by zrun"
+    forecast = forecast_stop(status_before, now=now)
+    how = " immediately" if now else _HOW_IT_STOPS[forecast["saving"]]
 
     if not job.stop(now=now):
         console.say(f"zrun: {job.id} is already {job.status().state}")
     # A status has the key `slurm_job` while Slurm holds the run, and no coordinator answers for it.
     elif "slurm_job" not in status_before:
         console.say(f"zrun: stopping {job.id}{how}")
+        _say_what_is_kept(forecast)
     elif job.status().finished:
         console.say(f"zrun: stopped {job.id}; Slurm job {job.slurm_id} does not continue it")
     else:
         console.say(f"zrun: stopping {job.id} through its run directory, because its coordinator does not answer")
     return job
+
+
+def _say_what_is_kept(forecast: Forecast) -> None:
+    if forecast["saving"] is not Saving.YES and forecast["then"]:
+        console.say(f"  {forecast['then']}")
 
 
 @job_command
@@ -104,9 +115,12 @@ def restart(target: Target, as_json: bool) -> int:
         raise UsageError(f"{target.job} is not live ({as_shown(status)['state']})", target.resume_hint())
     if "slurm_job" in status:  # no coordinator answers, as while the job waits in Slurm's queue
         raise UsageError(f"{target.job} has no ranks to restart", target.resume_hint())
+    if (forecast := forecast_restart(status))["refused"]:
+        raise UsageError(forecast["text"], forecast["then"])
     with target.live_client() as client:
         client.send_command(target.job, "restart")
     console.say(f"zrun: restarting {target.job}")
+    console.say(f"  {forecast['text']} {forecast['then']}".rstrip())
     if as_json:
         console.put_json(target.status_json())
     return 0

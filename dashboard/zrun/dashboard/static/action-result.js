@@ -1,0 +1,65 @@
+// What has become of the last action, and until when the ranks may take to exit.
+
+import { get, jobPath } from "./api.js";
+import { describeOrigin } from "./attempts.js";
+import { span } from "./format.js";
+import { html, useEffect, useState } from "./html.js";
+import { prose } from "./prose.js";
+import { jobHistory, now, over } from "./store.js";
+
+const EVERY_MS = 1000;
+
+/** Returns the newest answer to GET `path`, which is repeated until `isFinal(value)`. */
+export function usePolled(path, isFinal = () => false) {
+  const [answer, setAnswer] = useState(null);
+  useEffect(() => {
+    let cancelled = false;
+    let wait;
+    const read = async () => {
+      const found = await get(path);
+      if (cancelled) return;
+      setAnswer(found.old ? { error: "The coordinator is not responding." } : found);
+      if (!found.value || !isFinal(found.value)) wait = setTimeout(read, EVERY_MS);
+    };
+    read();
+    return () => {
+      cancelled = true;
+      clearTimeout(wait);
+    };
+  }, [path]);
+  return answer;
+}
+
+/** `request` is { what, attempt, mark }: an accepted action, and the attempt and the save mark from just before it. */
+export function ActionResult({ request, dismiss }) {
+  const View = { save: SaveResult, restart: RestartResult, stop: StopResult }[request.what];
+  return html`<p class="result" role="status" aria-label="Result"><span><${View} ...${request} /></span>
+    <button type="button" class="plain" onClick=${dismiss}>Dismiss</button></p>`;
+}
+
+function SaveResult({ mark }) {
+  const answer = usePolled(jobPath(now.value.job, `/save?mark=${mark}`), ({ state }) => state !== "waiting");
+  if (answer?.error) return html`<b>Save</b> result unknown: ${prose(answer.error)}`;
+  const { state, text } = answer?.value ?? { text: "requested" };
+  return html`<b class=${["failed", "lost"].includes(state) ? "error" : ""}>Save</b> ${prose(text)}`;
+}
+
+function RestartResult({ attempt }) {
+  const next = jobHistory.value.attempts.find((one) => one.attempt > attempt && one.started_at_s !== null);
+  if (next) {
+    const origin = describeOrigin(next);
+    return html`<b>Restart</b> attempt ${next.attempt} has started${origin === "unknown" ? "" : ` from ${origin}`}`;
+  }
+  if (over.value) return html`<b class="error">Restart</b> the job has ended ${now.value.state} before it trained again`;
+  return html`<b>Restart</b> ${now.value.attempt > attempt ? `attempt ${now.value.attempt} is starting` : "requested"}`;
+}
+
+function StopResult() {
+  return html`<b>Stop</b> ${over.value ? `the job has ended ${now.value.state}` : "requested"}`;
+}
+
+/** During a stop or a restart, whoever has asked for it. */
+export function ExitDeadline() {
+  const { exit_within_s: left } = now.value;
+  return typeof left === "number" && html`<p class="stall">Ranks that have not exited in ${span(Math.max(left, 1))} are killed.</p>`;
+}

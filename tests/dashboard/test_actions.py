@@ -1,0 +1,165 @@
+"""Save, Restart and Stop in a real browser: what each promises, and what it reports."""
+
+import re
+from contextlib import closing
+
+import pytest
+from msgspec import structs
+from playwright.sync_api import expect
+from tests.coordinator.conftest import eventually
+from tests.dashboard import stage
+
+from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
+from zrun.core.ipc.rows import RowFlag
+from zrun.spec.job import Watchdog
+from zrun.wire.order import End
+from zrun.wire.report import Protection
+
+expect.set_options(timeout=60_000)
+PLAIN = RowFlag.ALIVE | RowFlag.STEPPING
+STILL = {"progress_age_s": 12.0, "coll_age_s": 12.0, "cpu_cores_used": 0.0, "state": "S"}
+STALLED = PLAIN | RowFlag.STOPS_AT_STEP | RowFlag.RECORDER
+
+
+@pytest.fixture
+def show(tmp_path):
+    """Each test has a job of its own, and begins it."""
+    with closing(stage.Show(tmp_path, sizes=(2,))) as show:
+        yield show
+
+
+def ask(page, action):
+    page.locator(".actions").get_by_role("button", name=action).click()
+    return page.get_by_role("dialog")
+
+
+def confirm(page):
+    page.get_by_role("dialog").locator("button.go").click()
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    return page.get_by_role("status", name="Result")
+
+
+def hold_at_step(show, step):
+    (node,) = show.nodes
+    act = node.acts[show.job]
+    act.frozen = step
+    eventually(lambda: show.now()["step"] == step, f"step {step}")
+    return act
+
+
+def obey_only_a_kill(monkeypatch):
+    """Ranks that hang, or are busy, never reach the step at which they would save."""
+    obey = stage.Act.obey
+
+    def obey_unless_saving(act, order, node):
+        if order.ending is None or order.ending.how is End.KILL:
+            obey(act, order, node)
+
+    monkeypatch.setattr(stage.Act, "obey", obey_unless_saving)
+
+
+def test_a_save_reports_its_step_and_is_refused_while_the_job_starts(show, open_page):
+    page = open_page(show.begin(), f"#/{show.job}")
+    act = hold_at_step(show, 20_001)
+    expect(page.locator(".saved").get_by_role("row", name=re.compile("^disk 20,000"))).to_be_visible()
+    expect(ask(page, "Save now")).to_contain_text("All ranks write a checkpoint")
+    result = confirm(page)
+    expect(result).to_contain_text("waiting for the save")  # the checkpoint of step 20,000 came before the request
+    act.frozen = 20_101
+    expect(result).to_contain_text("saved step 20100")
+
+    show.nodes[0].step_s = 1e6  # the next attempt stays in its first step
+    expect(ask(page, "Restart")).to_contain_text("A new attempt continues from there.")
+    expect(confirm(page)).to_contain_text("attempt 2 is starting")
+    dialog = ask(page, "Save now")
+    expect(dialog.get_by_role("alert")).to_contain_text("cannot save while it is STARTING. Try again once")
+    expect(dialog.locator("button.go")).to_be_disabled()
+    act.frozen = 20_150
+    expect(dialog.locator("button.go")).to_be_enabled()
+    expect(result).to_contain_text("attempt 2 has started from step 20,100")
+    dialog.get_by_role("button", name="Cancel").click()
+
+    expect(ask(page, "Stop")).to_contain_text("It can be resumed from there.")
+    expect(confirm(page)).to_contain_text("the job has ended STOPPED")
+
+
+def test_a_loop_that_zrun_cannot_save_is_promised_no_save(show, open_page, monkeypatch):
+    report = stage.Act.report
+
+    def report_plain_loop(act, node):
+        act.odd = {rank: {"flags": PLAIN} for rank in (0, 1)}
+        unsaved = {"checkpoints": [], "memory": None, "mirrored_step": 0, "protection": Protection(loop="plain")}
+        return structs.replace(report(act, node), **unsaved)
+
+    monkeypatch.setattr(stage.Act, "report", report_plain_loop)
+    page = open_page(show.begin(), f"#/{show.job}")
+    dialog = ask(page, "Save now")
+    expect(dialog.get_by_role("alert")).to_contain_text("cannot save on request")
+    expect(dialog.locator("button.go")).to_be_disabled()
+    dialog.get_by_role("button", name="Cancel").click()
+    expect(ask(page, "Restart")).to_contain_text("the job will start over from step 1")
+    dialog.get_by_role("button", name="Cancel").click()
+    expect(ask(page, "Stop")).to_contain_text("a later launch would start over from step 1")
+    dialog.get_by_label("Immediately").check()
+    expect(dialog).to_contain_text(re.compile("killed at once.*start over from step 1.*--now"))
+
+
+def test_a_restart_that_waits_for_its_save_shows_its_deadline(show, open_page, monkeypatch):
+    obey_only_a_kill(monkeypatch)
+    spec = structs.replace(stage.spec_of(ranks=2), stop_grace_s=3 * 3600.0)
+    monkeypatch.setattr(stage, "spec_of", lambda **_: spec)
+    page = open_page(show.begin(), f"#/{show.job}")
+    ask(page, "Restart")
+    expect(confirm(page)).to_contain_text("Restart requested")
+    expect(page.get_by_text(re.compile(r"Ranks that have not exited in (3h 0m|2h \d+m) are killed"))).to_be_visible()
+    expect(ask(page, "Restart")).to_contain_text("already recovering")
+
+
+def test_a_restart_ends_a_hang_in_which_a_save_is_lost(show, open_page, monkeypatch):
+    """Neither the patience nor the grace period ends within this test."""
+    obey_only_a_kill(monkeypatch)
+    watchdog = Watchdog(step_s=5.0, patience_s=3600.0)
+    spec = structs.replace(stage.spec_of(ranks=2), watchdog=watchdog, stop_grace_s=3600.0)
+    monkeypatch.setattr(stage, "spec_of", lambda **_: spec)
+    page = open_page(show.begin(), f"#/{show.job}")
+    eventually(lambda: show.now()["spent"].get("train", 0) > 15, "more training than the hang claims")
+    act = hold_at_step(show, 20_050)
+    act.odd = {
+        0: {**STILL, "flags": STALLED | RowFlag.IN_COLLECTIVE, "coll_op": "all_reduce", "collectives_entered": 219},
+        1: {**STILL, "flags": STALLED, "coll_op": "all_reduce", "collectives_entered": 218},
+    }
+    expect(page.locator(".cause")).to_contain_text("Suspected; no action taken yet")
+    expect(page.locator(".stall")).to_contain_text("Unless it goes on, zrun restarts the job at")
+
+    expect(ask(page, "Save now")).to_contain_text("Its ranks save only if they go on.")
+    save = confirm(page)
+    expect(save).to_contain_text("the job is stalled, and saves only if it goes on")
+
+    other = open_page(show, f"#/{show.job}")
+    expect(ask(other, "Restart")).to_contain_text(re.compile("end without a save.*the job will resume from zrun's"))
+    trained_s = show.now()["spent"]["train"]
+    expect(confirm(other)).to_contain_text("attempt 2 has started from step 20,049")
+    expect(save).to_contain_text("attempt 1 ended before it saved")
+
+    expect(page.locator(".incident-list .cost").first).to_contain_text(re.compile("recovered in.*repeated"))
+    expect(page.locator(".attempts tbody tr").last).to_contain_text("failed · incident")
+    expect(page.locator(".goodput")).to_contain_text("hung or stalled")
+    expect(page.locator(".goodput .big")).to_have_text(re.compile(r"^[1-9]\d?\.\d %$"))
+    spent = show.now()["spent"]
+    assert spent["train"] >= trained_s - 1, "the hang is taken from the training only once"
+    assert min(spent.values()) >= 0
+    page.locator(".attempts").get_by_role("link", name="incident").click()
+    expect(page.get_by_role("region", name="Cost")).to_be_visible()
+
+
+def test_a_viewer_gets_no_buttons(show, browser):
+    show.begin()
+    with closing(browser.new_context()) as context:
+        context.set_default_timeout(60_000)
+        page = context.new_page()
+        token = derive_scoped_token(show.served.token, Grant(Scope.VIEWER))
+        with page.expect_response("**/api/session") as answer:
+            page.goto(f"{show.served.address}/login?job={show.job}#token={token}")
+        assert answer.value.json() == {"scope": "viewer"}
+        expect(page.locator(".rank-table")).to_be_visible()
+        expect(page.locator(".actions")).to_have_text(f"zrun status {show.job}Copy")
