@@ -26,8 +26,8 @@ from zrun.client import lookup
 from zrun.coordinator.jobs import logs as coordinator_logs
 from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
+from zrun.formats import line_blocks
 from zrun.formats.logs import files, merge
-from zrun.formats.logs import follow as logs_follow
 from zrun.formats.logs.follow import FileFollower
 
 MakeRun = Callable[..., RunFolder]
@@ -46,8 +46,8 @@ def test_reading_the_tail_equals_reading_the_whole_file(
         b"".join(json.dumps({"msg": t}).encode() + b"\n" for t in texts) + unfinished.encode().replace(b"\n", b"")
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(files, "_BLOCK", block)
-        patch.setattr(logs_follow, "_BLOCK", block)
+        patch.setattr(line_blocks, "_BLOCK", block)
+        patch.setattr(line_blocks, "_PROBE", block)
         seen = [line["msg"] for line in files.tail(path, count, lambda line: "a" not in line["msg"])]
         every = [line["msg"] for line in files.tail(path, None, lambda _: True)]
         rest = FileFollower(path, at_end=True).end

@@ -7,6 +7,7 @@ import pytest
 
 from zrun.cli.main import main
 from zrun.client import registry
+from zrun.formats import line_blocks
 from zrun.formats.metrics import last_values
 from zrun.formats.metrics.records import Record, list_files
 
@@ -51,7 +52,7 @@ def test_a_missing_value_is_explained(make_run, tmp_path, capsys):
 
 @pytest.mark.parametrize("block", [100, 131, 1 << 16])
 def test_the_newest_attempt_and_its_lowest_rank_count(make_run, monkeypatch, block):
-    monkeypatch.setattr(last_values, "_BLOCK", block)
+    monkeypatch.setattr(line_blocks, "_BLOCK", block)
     run = make_run("a-0000aa")
     report(run, 90, {"é": 90}, node="lost")
     report(run, 40, {"é": 40}, attempt=2, rank=1)

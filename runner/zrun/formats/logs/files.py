@@ -16,11 +16,11 @@ from typing import Any, Final
 from zrun.core.errors import NotFoundError
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
+from zrun.formats import line_blocks
 
 LEVELS: Final = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 _ATTEMPT: Final = re.compile(r"attempt-(\d+)")
 _RANK: Final = re.compile(r"rank-(\d+)\.jsonl")
-_BLOCK: Final = 1 << 16
 _SEARCHED: Final = 1 << 22
 """The block size of the search for the first error."""
 _COMPACT_ERROR_PATTERNS: Final = (b'"error","msg":', b'"critical","msg":')
@@ -112,38 +112,11 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
 
     An unterminated last line is still being written and is omitted. At most `most` bytes are read.
     """
-    try:
-        file = os.fdopen(open_plain(path), "rb")
-    except OSError:
-        return  # the log does not exist yet or was just removed
-
-    with file:
-        size = file.seek(0, os.SEEK_END)
-        unread_end = size if end is None else min(size, end)
-        lowest = 0 if most is None else max(0, unread_end - most)
-
-        pending: list[bytes] = []  # the pieces of a line whose beginning is not read yet, last first
-        has_seen_newline = False
-        while unread_end > lowest:
-            start = max(lowest, unread_end - _BLOCK)
-            file.seek(start)
-            # In the block b"a\nb\nc", only b is surely a whole line. `head` (a) may have begun earlier in the file,
-            # and c is the beginning of the line in `pending`.
-            head, *lines = file.read(unread_end - start).split(b"\n")
-            unread_end = start
-
-            if lines:
-                pending.append(lines.pop())
-                # What follows the file's last newline is the unterminated line.
-                if has_seen_newline:
-                    yield b"".join(reversed(pending))
-                has_seen_newline = True
-                yield from reversed(lines)
-                pending = []
-            pending.append(head)
-        # The rest is a whole line only if the start of the file was reached.
-        if has_seen_newline and lowest == 0:
-            yield b"".join(reversed(pending))
+    with line_blocks.opened_if_possible(path) as handle:
+        if handle is None:
+            return  # the log does not exist yet or was just removed
+        for _, block in line_blocks.read_backwards(handle, end, most):
+            yield from reversed(line_blocks.split(block))
 
 
 def tail(path: Path, count: int | None, keep: Keep, *, oldest: str = "", end: int | None = None) -> list[Line]:

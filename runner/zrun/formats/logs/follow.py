@@ -9,14 +9,15 @@ logical offset 1000 has the physical offset 400.
 """
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from zrun.core.host.private_files import open_plain
+from zrun.formats import line_blocks
 from zrun.formats.logs.files import Line, parse
 from zrun.formats.logs.gap import NO_GAP, Gap, find_gap
 
-_BLOCK = 1 << 16
 _LARGEST_OFFSET = 1 << 62
 
 
@@ -78,77 +79,40 @@ class FileFollower:
 
     def read(self, most: int = 4 << 20) -> list[Line]:
         """Return about `most` bytes of lines. A longer line is returned once it is complete."""
-        return [parse(raw) for raw in self.read_raw(most).split(b"\n")[:-1]]
+        return [parse(raw) for raw in line_blocks.split(self.read_raw(most))]
 
     def read_raw(self, most: int) -> bytes:
         """Return the new complete lines as bytes, and advance the position. A file that cannot be opened has none."""
-        try:
-            handle = open_plain(self._path)
-        except OSError:
-            return b""
-
-        try:
-            self._update_gap(handle)
-            physical_start = self.end
-            data = os.pread(handle, most, physical_start)
-            # Read on if a single line is longer than `most`.
-            while data and b"\n" not in data and (more := os.pread(handle, most, physical_start + len(data))):
-                data += more
-        finally:
-            os.close(handle)
-
-        complete_lines = data[: data.rfind(b"\n") + 1]
-        self.place = self.place.moved_to(physical_start + len(complete_lines))
-        return complete_lines
+        with self._open() as handle:
+            if handle is None:
+                return b""
+            block = line_blocks.read_after(handle, self.end, most)
+            self.place = self.place.moved_to(self.end + len(block))
+            return block
 
     def read_raw_backwards(self, most: int) -> bytes:
         """Return about `most` bytes of the lines before the position, and move the position to their start."""
-        try:
-            handle = open_plain(self._path)
-        except OSError:
-            return b""
-
-        try:
-            self._update_gap(handle)
+        with self._open() as handle:
+            if handle is None:
+                return b""
             gap = self.place.gap
             # From within the removed range, the marker line comes next.
             is_in_gap = self.end == gap.at < self.place.offset
             end = min(gap.end if is_in_gap else self.end, os.fstat(handle).st_size)
-            start = _last_newline(handle, end - most)
-            data = os.pread(handle, end - start, start)
-        finally:
-            os.close(handle)
+            start, block = line_blocks.read_before(handle, end, most)
+            self.place = self.place.moved_to(start)
+            return block
 
-        self.place = self.place.moved_to(start)
-        return data[: data.rfind(b"\n") + 1]
-
-    def _update_gap(self, handle: int) -> None:
-        """Look for the gap again if the file has been replaced, which shows in a new inode."""
-        status = os.fstat(handle)
-        if status.st_ino != self.place.inode:
-            self.place = LogPosition(self.place.offset, status.st_ino, find_gap(handle, status.st_size))
+    @contextmanager
+    def _open(self) -> Iterator[int | None]:
+        """Give the file's descriptor, or None if it cannot be opened. A replaced file is searched for its gap again."""
+        with line_blocks.opened_if_possible(self._path) as handle:
+            if handle is not None and (status := os.fstat(handle)).st_ino != self.place.inode:
+                self.place = LogPosition(self.place.offset, status.st_ino, find_gap(handle, status.st_size))
+            yield handle
 
     def _to_end(self) -> None:
         """Move the position past the last complete line, so that only later lines are returned."""
-        try:
-            handle = open_plain(self._path)
-        except OSError:
-            return
-        try:
-            self._update_gap(handle)
-            end = _last_newline(handle, os.fstat(handle).st_size)
-        finally:
-            os.close(handle)
-        self.place = self.place.moved_to(end)
-
-
-def _last_newline(handle: int, size: int) -> int:
-    """Return the offset after the last complete line."""
-    unread_end = size
-    while unread_end > 0:
-        start = max(0, unread_end - _BLOCK)
-        newline = os.pread(handle, unread_end - start, start).rfind(b"\n")
-        if newline >= 0:
-            return start + newline + 1
-        unread_end = start
-    return 0
+        with self._open() as handle:
+            if handle is not None:
+                self.place = self.place.moved_to(line_blocks.find_line_start(handle, os.fstat(handle).st_size))

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from zrun.core.run_dir import RunFolder
+from zrun.formats import line_blocks
 from zrun.formats.logs.files import Line, parse
 from zrun.formats.logs.follow import FileFollower, LogPosition, Positions
 from zrun.formats.logs.merge import Filter
@@ -80,7 +81,7 @@ def _entries(path: Path, rank: int, start: LogPosition, oldest: str, *, backward
 def _later_lines(file: FileFollower) -> Iterator[tuple[bytes, LogPosition]]:
     while block := file.read_raw(_BLOCK):
         offset = file.end - len(block)
-        for raw in block.split(b"\n")[:-1]:
+        for raw in line_blocks.split(block):
             offset += len(raw) + 1
             yield raw, file.place.moved_to(offset)
 
@@ -88,6 +89,6 @@ def _later_lines(file: FileFollower) -> Iterator[tuple[bytes, LogPosition]]:
 def _earlier_lines(file: FileFollower) -> Iterator[tuple[bytes, LogPosition]]:
     while block := file.read_raw_backwards(_BLOCK):
         offset = file.end + len(block)
-        for raw in reversed(block.split(b"\n")[:-1]):
+        for raw in reversed(line_blocks.split(block)):
             offset -= len(raw) + 1
             yield raw, file.place.moved_to(offset)
