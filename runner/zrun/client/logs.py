@@ -46,9 +46,11 @@ def read_logs(
 
     if first_error:
         yield from _first_error(target, target.folder, attempts, wanted, follow=follow)
-    else:
+    elif tail:
         # These lines end where the follower begins, so that none is shown twice.
-        yield from merge.last_lines(target.folder, attempts, wanted, tail or None, follower)
+        yield from merge.last_lines(target.folder, attempts, wanted, tail, follower)
+    else:
+        yield from merge.all_lines(target.folder, attempts, wanted, follower)
     if follower is not None:
         yield from _follow(target, follower.read_new_lines, _POLL_S, only_attempt)
 

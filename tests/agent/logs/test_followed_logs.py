@@ -11,7 +11,7 @@ from zrun.agent.logs.parse import LogSource, ParsedLine
 from zrun.agent.logs.writer import LogFile
 from zrun.core.run_dir import RunFolder
 from zrun.formats.logs.files import Line, attempts
-from zrun.formats.logs.merge import Filter, Follower, last_lines
+from zrun.formats.logs.merge import Filter, Follower, all_lines
 
 LINES = LineEncoder(LogSource("toy-abcdef", 1, "a", 0, 0, "stdout"))
 
@@ -60,7 +60,7 @@ def test_a_log_shortened_by_one_agent_is_shortened_on_by_the_next(tmp_path: Path
         ledger.record_log(*log.identity)
         if number % 500 == 499:
             log.close()
-    lines = last_lines(folder, attempts(folder), Filter(), None)
+    lines = list(all_lines(folder, attempts(folder), Filter()))
     kept = sum(
         len(LINES.encode_line(ParsedLine("info", line["msg"]), float(line["step"]), line["step"], None))
         for line in lines

@@ -49,7 +49,7 @@ def test_reading_the_tail_equals_reading_the_whole_file(
         patch.setattr(line_blocks, "_BLOCK", block)
         patch.setattr(line_blocks, "_PROBE", block)
         seen = [line["msg"] for line in files.tail(path, count, lambda line: "a" not in line["msg"])]
-        every = [line["msg"] for line in files.tail(path, None, lambda _: True)]
+        every = [line["msg"] for line in files.tail(path, len(texts) + 1, lambda _: True)]
         rest = FileFollower(path, at_end=True).end
     wanted = [t for t in texts if "a" not in t]
     assert every == texts

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from zrun.core.run_dir import RunFolder
-from zrun.formats.logs import pages
+from zrun.formats.logs import follow, pages
 from zrun.formats.logs.follow import FileFollower, LogPosition
 from zrun.formats.logs.gap import gap_line
 from zrun.formats.logs.merge import Filter
@@ -31,7 +31,7 @@ def ends(folder, ranks):
 @pytest.mark.parametrize("seed", range(20))
 def test_the_pages_hold_each_matching_line_once(tmp_path, monkeypatch, seed, backwards):
     rng = random.Random(seed)
-    monkeypatch.setattr(pages, "_BLOCK", rng.choice([1, 100, 10_000]))
+    monkeypatch.setattr(follow, "_BLOCK", rng.choice([1, 100, 10_000]))
     folder = RunFolder(tmp_path)
     lines = [
         {"ts": f"{rng.randrange(30):02}", "rank": rng.randrange(3), "node": rng.choice("ab"), "msg": "x" * number}

@@ -77,7 +77,7 @@ def full_text(line: Line) -> str:
 def parse(raw: bytes) -> Line:
     """Parse a log line. Anything but a JSON object becomes a line with only `msg`."""
     try:
-        value = json.loads(raw, parse_float=_number)
+        value = _decode(raw.decode("utf-8", "surrogatepass"))
         if len(raw) > 2 * _DEEPEST and isinstance(value, dict) and _is_too_deep(value):
             value = _flatten(value)
     except (ValueError, RecursionError):
@@ -107,6 +107,10 @@ def _number(text: str) -> float | str:
     return value if math.isfinite(value) else text
 
 
+_decode: Final = json.JSONDecoder(parse_float=_number).decode
+"""`json.loads` with an option would build a decoder for each line."""
+
+
 def read_backwards(path: Path, end: int | None = None, most: int | None = None) -> Iterator[bytes]:
     """Yield the complete lines of a file, or of its first `end` bytes, in reverse and without newlines.
 
@@ -119,22 +123,44 @@ def read_backwards(path: Path, end: int | None = None, most: int | None = None) 
             yield from reversed(line_blocks.split(block))
 
 
-def tail(path: Path, count: int | None, keep: Keep, *, oldest: str = "", end: int | None = None) -> list[Line]:
-    """Return the last `count` lines that `keep` accepts, oldest first. With a `count` of None, return all of them.
+def tail(path: Path, count: int, keep: Keep, *, oldest: str = "", end: int | None = None) -> list[Line]:
+    """Return the last `count` lines that `keep` accepts, oldest first.
 
     Reading stops at a line whose timestamp is before `oldest`. `end` is as in `read_backwards`.
     """
     lines: list[Line] = []
     for raw in read_backwards(path, end):
-        if count is not None and len(lines) >= count:
+        if len(lines) >= count:
             break
         line = parse(raw)
-        if oldest and str(line.get("ts") or oldest) < oldest:  # a line without a timestamp never ends the reading
+        if oldest and _is_before(line, oldest):
             break
         if keep(line):
             lines.append(line)
     lines.reverse()
     return lines
+
+
+def find_since(path: Path, oldest: str, end: int) -> int:
+    """Return the offset at which the lines from the timestamp `oldest` on begin, within the first `end` bytes."""
+    with line_blocks.opened_if_possible(path) as handle:
+        if handle is None:
+            return 0
+        for start, block in line_blocks.read_backwards(handle, end):
+            # Timestamps never decrease, so a block's first one shows whether it has an older line.
+            if str(parse(block[: block.find(b"\n")]).get("ts") or "") >= oldest:
+                continue
+            offset = start + len(block)
+            for raw in reversed(line_blocks.split(block)):
+                if _is_before(parse(raw), oldest):
+                    return offset
+                offset -= len(raw) + 1
+    return 0
+
+
+def _is_before(line: Line, timestamp: str) -> bool:
+    """Whether the line is older. One without a timestamp never is."""
+    return str(line.get("ts") or timestamp) < timestamp
 
 
 def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> list[Line]:

@@ -18,6 +18,9 @@ from zrun.formats import line_blocks
 from zrun.formats.logs.files import Line, parse
 from zrun.formats.logs.gap import NO_GAP, Gap, find_gap
 
+_BLOCK = 1 << 15
+"""The bytes per read. A log is open only during a read, since a job may have more ranks than can be open at once."""
+_SAMPLE = 512
 _LARGEST_OFFSET = 1 << 62
 
 
@@ -41,6 +44,10 @@ class LogPosition:
         if len(gap) != 3 or min(offset, inode, *gap) < 0 or max(offset, *gap) > _LARGEST_OFFSET:
             raise ValueError(text)
         return cls(offset, inode, Gap(*gap))
+
+    @property
+    def physical_offset(self) -> int:
+        return self.gap.to_physical(self.offset)
 
     def moved_to(self, physical_offset: int) -> "LogPosition":
         return LogPosition(self.gap.to_logical(physical_offset), self.inode, self.gap)
@@ -69,17 +76,35 @@ class FileFollower:
         self._path = path
         self.place = place or LogPosition()
         """Where the next read begins."""
+        self._sample = b""
+        self._sample_offset = 0
         if at_end:
             self._to_end()
 
     @property
     def end(self) -> int:
         """The read position as a physical offset in the current file."""
-        return self.place.gap.to_physical(self.place.offset)
+        return self.place.physical_offset
 
     def read(self, most: int = 4 << 20) -> list[Line]:
         """Return about `most` bytes of lines. A longer line is returned once it is complete."""
         return [parse(raw) for raw in line_blocks.split(self.read_raw(most))]
+
+    def later_lines(self) -> Iterator[tuple[bytes, LogPosition]]:
+        """Yield the lines from the position on, each with the position behind it."""
+        while block := self.read_raw(_BLOCK):
+            offset = self.end - len(block)
+            for raw in line_blocks.split(block):
+                offset += len(raw) + 1
+                yield raw, self.place.moved_to(offset)
+
+    def earlier_lines(self) -> Iterator[tuple[bytes, LogPosition]]:
+        """Yield the lines before the position in reverse, each with the position of its start."""
+        while block := self.read_raw_backwards(_BLOCK):
+            offset = self.end + len(block)
+            for raw in reversed(line_blocks.split(block)):
+                offset -= len(raw) + 1
+                yield raw, self.place.moved_to(offset)
 
     def read_raw(self, most: int) -> bytes:
         """Return the new complete lines as bytes, and advance the position. A file that cannot be opened has none."""
@@ -105,11 +130,21 @@ class FileFollower:
 
     @contextmanager
     def _open(self) -> Iterator[int | None]:
-        """Give the file's descriptor, or None if it cannot be opened. A replaced file is searched for its gap again."""
+        """Give the file's descriptor, or None if it cannot be opened."""
         with line_blocks.opened_if_possible(self._path) as handle:
-            if handle is not None and (status := os.fstat(handle)).st_ino != self.place.inode:
-                self.place = LogPosition(self.place.offset, status.st_ino, find_gap(handle, status.st_size))
+            if handle is not None:
+                self._update_gap(handle)
             yield handle
+
+    def _update_gap(self, handle: int) -> None:
+        """Look for the gap again if the file has been replaced."""
+        status = os.fstat(handle)
+        # After two replacements the file may have its old inode again. Then its bytes at the former end differ.
+        has_other_bytes = os.pread(handle, len(self._sample), self._sample_offset) != self._sample
+        if status.st_ino != self.place.inode or has_other_bytes:
+            self.place = LogPosition(self.place.offset, status.st_ino, find_gap(handle, status.st_size))
+        self._sample_offset = max(0, status.st_size - _SAMPLE)
+        self._sample = os.pread(handle, _SAMPLE, self._sample_offset)
 
     def _to_end(self) -> None:
         """Move the position past the last complete line, so that only later lines are returned."""

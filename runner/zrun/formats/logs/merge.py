@@ -1,7 +1,7 @@
 """Merges and filters the logs of several ranks and attempts in time order: the tail, the first error, or live."""
 
 import heapq
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -10,7 +10,7 @@ from typing import Final, Protocol
 from zrun.core.run_dir import RunFolder
 from zrun.formats.logs import files as logs_files
 from zrun.formats.logs.files import LEVELS, Line
-from zrun.formats.logs.follow import FileFollower, format_cursor, parse_cursor
+from zrun.formats.logs.follow import FileFollower, LogPosition, format_cursor, parse_cursor
 
 AFTER_ERROR: Final = 40
 """Lines shown from the first error on."""
@@ -71,12 +71,35 @@ class Filter:
         return [rank for rank in ranks if self.wants_rank(rank)]
 
 
+def all_lines(
+    folder: RunFolder, attempts: list[int], wanted: Filter, follower: "Follower | None" = None
+) -> Iterator[Line]:
+    """Yield the matching lines, ordered by attempt and then by time. Only a block of each log is held at once.
+
+    Lines that `follower` will return are omitted, and so are those that are written after their attempt is reached.
+    """
+    for attempt in attempts:
+        logs = []
+        for rank in wanted.select_ranks(logs_files.ranks(folder, attempt)):
+            path = folder.rank_log(attempt, rank)
+            end = FileFollower(path, at_end=True).place if follower is None else follower.begins_at(attempt, rank)
+            logs.append(filter(wanted.accepts_line, _read_until(path, end, wanted.earliest_timestamp)))
+        yield from heapq.merge(*logs, key=_timestamp)
+
+
+def _read_until(path: Path, end: LogPosition, oldest: str) -> Iterator[Line]:
+    """Yield a log's lines from the timestamp `oldest` on, up to the position `end`."""
+    start = logs_files.find_since(path, oldest, end.physical_offset) if oldest else 0
+    if start == end.physical_offset:
+        return
+    for raw, position in FileFollower(path, place=end.moved_to(start)).later_lines():
+        yield logs_files.parse(raw)
+        if position.offset >= end.offset:
+            return
+
+
 def last_lines(
-    folder: RunFolder,
-    attempts: list[int],
-    wanted: Filter,
-    count: int | None,
-    follower: "Follower | None" = None,
+    folder: RunFolder, attempts: list[int], wanted: Filter, count: int, follower: "Follower | None" = None
 ) -> list[Line]:
     """Return the last `count` matching lines, ordered by attempt and then by time.
 
@@ -84,25 +107,31 @@ def last_lines(
     """
     lines: list[Line] = []
     for attempt in reversed(attempts):
-        remaining = None if count is None else count - len(lines)
-        if remaining == 0:
-            break
-
-        tails = [
-            logs_files.tail(
-                folder.rank_log(attempt, rank),
-                remaining,
-                wanted.accepts_line,
-                oldest=wanted.earliest_timestamp,
-                end=follower.begins_at(attempt, rank) if follower is not None else None,
-            )
-            for rank in wanted.select_ranks(logs_files.ranks(folder, attempt))
-        ]
-        merged = merge_by_time(tails)
-        if remaining is not None:
-            merged = merged[-remaining:]
-        lines = merged + lines
+        if len(lines) < count:
+            lines = _last_of_attempt(folder, attempt, wanted, count - len(lines), follower) + lines
     return lines
+
+
+def _last_of_attempt(
+    folder: RunFolder, attempt: int, wanted: Filter, count: int, follower: "Follower | None"
+) -> list[Line]:
+    tails = []
+    newest_timestamps: list[str] = []  # a heap of at most `count`
+    for rank in wanted.select_ranks(logs_files.ranks(folder, attempt)):
+        # A line cannot be among the last if `count` lines of other ranks are newer.
+        too_old = newest_timestamps[0] if len(newest_timestamps) == count else ""
+        tail = logs_files.tail(
+            folder.rank_log(attempt, rank),
+            count,
+            wanted.accepts_line,
+            oldest=max(wanted.earliest_timestamp, too_old),
+            end=None if follower is None else follower.begins_at(attempt, rank).physical_offset,
+        )
+        tails.append(tail)
+        for line in tail:
+            push = heapq.heappush if len(newest_timestamps) < count else heapq.heappushpop
+            push(newest_timestamps, _timestamp(line))
+    return merge_by_time(tails)[-count:]
 
 
 def first_error(
@@ -172,10 +201,10 @@ class Follower:
                 for rank in wanted.select_ranks(logs_files.ranks(folder, attempt))
             }
 
-    def begins_at(self, attempt: int, rank: int) -> int:
-        """Return the offset from which this file is followed."""
+    def begins_at(self, attempt: int, rank: int) -> LogPosition:
+        """Return the position from which this file is followed."""
         file = self._files.get(attempt, {}).get(rank)
-        return file.end if file is not None else 0
+        return file.place if file is not None else LogPosition()
 
     def read_new_lines(self) -> list[Line]:
         """Return the new lines in time order."""

@@ -13,13 +13,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from zrun.core.run_dir import RunFolder
-from zrun.formats import line_blocks
 from zrun.formats.logs.files import Line, parse
 from zrun.formats.logs.follow import FileFollower, LogPosition, Positions
 from zrun.formats.logs.merge import Filter
 
-_BLOCK: Final = 1 << 15
-"""The bytes per read. A log is open only during a read, since a job may have more ranks than can be open at once."""
 _AFTER_ALL_TIMESTAMPS: Final = "~"
 
 
@@ -69,26 +66,10 @@ def _entries(path: Path, rank: int, start: LogPosition, oldest: str, *, backward
     """Yield a log's lines from `start` on. Backwards, the first line before the timestamp `oldest` ends them."""
     file = FileFollower(path, place=start)
     timestamp = _AFTER_ALL_TIMESTAMPS if backwards else ""
-    raw_lines = _earlier_lines(file) if backwards else _later_lines(file)
+    raw_lines = file.earlier_lines() if backwards else file.later_lines()
     for raw, position in raw_lines:
         line = parse(raw)
         timestamp = str(line.get("ts") or timestamp)  # a line without one stays beside its neighbour
         if backwards and timestamp < oldest:
             return
         yield _Entry(timestamp, rank, line, len(raw) + 1, position)
-
-
-def _later_lines(file: FileFollower) -> Iterator[tuple[bytes, LogPosition]]:
-    while block := file.read_raw(_BLOCK):
-        offset = file.end - len(block)
-        for raw in line_blocks.split(block):
-            offset += len(raw) + 1
-            yield raw, file.place.moved_to(offset)
-
-
-def _earlier_lines(file: FileFollower) -> Iterator[tuple[bytes, LogPosition]]:
-    while block := file.read_raw_backwards(_BLOCK):
-        offset = file.end + len(block)
-        for raw in reversed(line_blocks.split(block)):
-            offset -= len(raw) + 1
-            yield raw, file.place.moved_to(offset)
