@@ -72,8 +72,12 @@ def parse_cursor(cursor: str) -> tuple[int, Positions]:
 class FileFollower:
     """Reads a growing file. Each call returns the complete lines added since the previous one."""
 
-    def __init__(self, path: Path, *, at_end: bool = False, place: LogPosition | None = None) -> None:
+    def __init__(
+        self, path: Path, *, at_end: bool = False, place: LogPosition | None = None, may_have_gap: bool = True
+    ) -> None:
+        """Without `may_have_gap`, the file is not searched for one, which would read a quarter of it."""
         self._path = path
+        self._may_have_gap = may_have_gap
         self.place = place or LogPosition()
         """Where the next read begins."""
         self._sample = b""
@@ -132,7 +136,7 @@ class FileFollower:
     def _open(self) -> Iterator[int | None]:
         """Give the file's descriptor, or None if it cannot be opened."""
         with line_blocks.opened_if_possible(self._path) as handle:
-            if handle is not None:
+            if handle is not None and self._may_have_gap:
                 self._update_gap(handle)
             yield handle
 

@@ -2,6 +2,8 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import click
@@ -12,10 +14,17 @@ from zrun.cli.output.story import Story, format_fields, record_name
 from zrun.client.logs import MAX_REMOTE_LINES, is_over
 from zrun.client.lookup import Target
 from zrun.core.errors import UnreachableError
+from zrun.formats.logs import files
 from zrun.formats.logs.follow import FileFollower
 
 _MAX_LINE_LENGTH = 2000
 _REMOTE_POLL_S = 0.5
+_READ_AT_ONCE = 1 << 18
+_CONTEXT_LINES = 100
+"""The lines that are read before a tail, because a state's line omits what the lines before it have said."""
+
+_Converter = Callable[[dict[str, Any]], Any]
+"""Returns what to print for a record, or something false."""
 
 
 @job_command
@@ -24,13 +33,13 @@ _REMOTE_POLL_S = 0.5
 @click.option("--all", "internal", is_flag=True, help="Include zrun's internal records, as --json always does.")
 def events(target: Target, follow: bool, tail: int, internal: bool, as_json: bool) -> int:
     """Show what happened to JOB: its states, incidents, decisions and checkpoints."""
-    convert: Callable[[dict[str, Any]], Any]
-    if as_json:
-        convert = dict
-    elif internal:
-        convert = format_record
-    else:
-        convert = _story_formatter()
+
+    def make_converter() -> _Converter:
+        if as_json:
+            return dict
+        return format_record if internal else _story_formatter()
+
+    convert = make_converter()
     put: Callable[[Any], None] = console.put_json_line if as_json else console.put_line
 
     def show(records: Iterable[dict[str, Any]], last: int = 0) -> None:
@@ -50,8 +59,12 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
                 show(new_records)
         return 0
 
-    follower = FileFollower(target.folder.events)
-    show(follower.read(1 << 30), tail)
+    follower = FileFollower(target.folder.events, at_end=bool(tail), may_have_gap=False)
+    if tail:
+        show(_read_last_records(target.folder.events, follower.end, tail + _CONTEXT_LINES, make_converter), tail)
+    else:
+        while records := follower.read(_READ_AT_ONCE):
+            show(records)
     while follow:
         # Ask before reading, so that the job's last records are not missed.
         has_ended = is_over(target)
@@ -61,6 +74,20 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
             break
         time.sleep(0.2)
     return 0
+
+
+def _read_last_records(
+    path: Path, end: int, count: int, make_converter: Callable[[], _Converter]
+) -> list[dict[str, Any]]:
+    """Return enough of the last records before the offset `end` for `count` lines, oldest first."""
+    # A record that has no line by itself has none after others either. One that has may still repeat its predecessor.
+    candidates = (record for record in map(files.parse, files.read_backwards(path, end)) if make_converter()(record))
+    newest_first: list[dict[str, Any]] = []
+    while more := list(islice(candidates, max(count, len(newest_first)))):
+        newest_first += more
+        if sum(map(bool, map(make_converter(), reversed(newest_first)))) >= count:
+            break
+    return newest_first[::-1]
 
 
 def _follow_coordinator(target: Target, known_records: list[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
