@@ -84,8 +84,9 @@ def locate(folder: RunFolder) -> Path:
 
 
 def read(folder: RunFolder | None) -> SlurmRecord | None:
-    # `decode` gives each missing field an empty value, so without a file the record has no job.
-    record = decode(SlurmRecord, read_json(locate(folder)) if folder else {})
+    if not (fields := read_json(locate(folder)) if folder else {}):
+        return None
+    record = decode(SlurmRecord, fields)
     if submission := record["submission"]:
         submission["spec"] = upgrade_spec(submission["spec"])
         submission["resumed_spec"] = upgrade_spec(submission["resumed_spec"])

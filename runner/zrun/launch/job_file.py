@@ -22,14 +22,14 @@ from pathlib import Path
 from zrun.client import slurm_queue, slurm_record
 from zrun.client.slurm_record import Submission
 from zrun.client.slurm_standing import Phase, Standing
-from zrun.client.stored import StoredSpec, read_spec, read_state, read_verdict
+from zrun.client.stored import StoredSpec, read_spec, read_state
 from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 from zrun.decisions.views.decoding import decode
 from zrun.formats import other_runs
-from zrun.launch import holders, runs, slurm_runs
+from zrun.launch import holders, runs, skim, slurm_runs
 from zrun.launch.choice.by_name import last_of_training
 from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, choose_submitted, runs_of_task
 from zrun.launch.choice.records import LaunchRequest, Relation, RunChoice, is_unfinished
@@ -210,7 +210,8 @@ class JobFileRun(StoredRun):
     @cached_property
     def relation(self) -> Relation:
         """Whether this launch repeats the run's training, changes it, or is another one."""
-        if not self.differences:
+        # This is `not self.differences`, but it spares most members of a sweep the comparison of all variables.
+        if not (self._spec_changes or self._additions.changed_shell_variables):
             return Relation.SAME
         # The user has edited the file and submits it again, while the first Slurm job is queued or running. That job
         # goes on as it was submitted, so this is a second training, unless both would save to the same place.
@@ -220,9 +221,10 @@ class JobFileRun(StoredRun):
             and not self._has_shared_output()
         ):
             return Relation.OTHER
-        if not (read_verdict(self.folder)["attempts"] or self.is_live):
+        if not (skim.has_attempts(self.folder) or self.is_live):
             return Relation.CHANGED  # it has never started, so it has nothing to lose
-        if set(self.job_file.spec.allow_changed) - set(read_spec(self.folder)["allow_changed"]):
+        allowed = set(self.job_file.spec.allow_changed)
+        if allowed and allowed - set(read_spec(self.folder)["allow_changed"]):
             return Relation.CHANGED  # whoever adds that option asks for a resume despite a change
         if self.has_other_additions or self._has_replaced_file():
             return Relation.OTHER
@@ -230,9 +232,12 @@ class JobFileRun(StoredRun):
 
     @cached_property
     def differences(self) -> str:
-        changes = list_changes(self._spec, self.job_file.spec)
-        changes += [f"another value of {name}" for name in sorted(self._additions.changed_shell_variables)]
-        return ", ".join(changes)
+        variables = [f"another value of {name}" for name in sorted(self._additions.changed_shell_variables)]
+        return ", ".join([*self._spec_changes, *variables])
+
+    @cached_property
+    def _spec_changes(self) -> list[str]:
+        return list_changes(self._spec, self.job_file.spec)
 
     @property
     def output_folder(self) -> str:

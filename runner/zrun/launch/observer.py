@@ -14,6 +14,7 @@ from zrun.core.ipc.command_folder import OUTCOME_FILE
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
 from zrun.formats.checkpoint.directory import CONTROL
+from zrun.launch import skim
 
 
 class RunObserver:
@@ -72,10 +73,9 @@ def _has_work(folder: RunFolder) -> bool:
 def has_unfinished_launch(runs_dir: Path, name: str) -> bool:
     """Whether the command of the job `name` has made a launch that it may now resume."""
     for folder in map(RunFolder, runs_dir.glob(f"{name}-*")):
-        spec = read_spec(folder)
         # A launch's name begins with its command's. An unrelated job may have such a name, but was not taken over.
-        is_launch = spec["name"].startswith(f"{name}-") and spec["torchrun"] and spec["torchrun"]["taken_over"]
-        if is_launch and read_state(folder) != JobState.SUCCEEDED:
+        torchrun = read_spec(folder)["torchrun"] if skim.read_name(folder).startswith(f"{name}-") else None
+        if torchrun and torchrun["taken_over"] and read_state(folder) != JobState.SUCCEEDED:
             return True
     return False
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from zrun.client import slurm_record
 from zrun.client.lookup import is_supervised, read_address
 from zrun.client.slurm_standing import Standing
-from zrun.client.stored import read_state, read_verdict
+from zrun.client.stored import read_verdict
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
-from zrun.launch import holders, runs
+from zrun.launch import holders, runs, skim
 from zrun.launch.choice.records import Match, Relation
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -33,7 +33,7 @@ class StoredRun:
     @property
     def state(self) -> str:
         """The run's JobState, or "" if it has none yet."""
-        state = read_state(self.folder)
+        state = skim.read_state(self.folder)
         # While a run waits in Slurm's queue, it has no process that could record a `zrun stop` in its state.
         was_stopped_in_queue = slurm_record.is_stop_requested(self.folder) and not is_supervised(self.folder)
         if was_stopped_in_queue and state not in {JobState.SUCCEEDED, JobState.FAILED}:

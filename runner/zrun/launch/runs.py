@@ -19,7 +19,7 @@ from zrun.core.host.file_system import is_network
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
-from zrun.launch import moved_runs
+from zrun.launch import moved_runs, skim
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
@@ -49,7 +49,7 @@ def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFol
 
     for entry in entries:
         folder = RunFolder(entry)
-        if (name := read_spec(folder)["name"]) and is_wanted(name):
+        if (name := skim.read_name(folder)) and is_wanted(name):
             with suppress(FileNotFoundError):  # a task of srun has just discarded its own run
                 dated_runs.append((folder.spec_json.stat().st_mtime_ns, folder))
     return [folder for _, folder in sorted(dated_runs, key=lambda dated_run: dated_run[0], reverse=True)]

@@ -30,11 +30,11 @@ from zrun.core.host.procfs import read_or_empty
 from zrun.core.moves import possible_moves
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import JobState
+from zrun.core.states import FINAL, JobState
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.core.task_files import task_number_file
-from zrun.launch import command_record, holders, lost_runs, runs, runs_on_volume, slurm_runs
+from zrun.launch import command_record, holders, lost_runs, runs, runs_on_volume, skim, slurm_runs
 from zrun.launch.choice.decision import choose_if_none_were_live, choose_run, find_requested, runs_of_task
 from zrun.launch.choice.records import MOST_NAMED, NEW_RUN, LaunchRequest, Match, PastRun, Relation, RunChoice, Source
 from zrun.launch.command_record import CommandRecord
@@ -193,12 +193,13 @@ class Command:
         if record.identity is None:
             return self._compare_old(record)
         # If the run has moved, the working directory and `checkpoint.dir` may have moved with it.
-        folder = RunFolder(self.runs_dir / record.folder.job)
-        moves = possible_moves(record.folder.root, folder.root) if folder.spec_json.exists() else ()
+        recorded = record.folder
+        folder = RunFolder(self.runs_dir / recorded.job)
+        moves = possible_moves(recorded.root, folder.root) if folder != recorded and folder.spec_json.exists() else ()
         for identity in (self.invocation.identity, *map(self.invocation.identity_before, moves)):
             if identity.settings == record.identity.settings:
                 # The record holds only hashes, salted with its run's id, so ours must be hashed alike.
-                return identity.with_hashed_texts(record.folder.job).compare(record.identity)
+                return identity.with_hashed_texts(recorded.job).compare(record.identity)
         return None
 
     def _compare_old(self, record: CommandRecord) -> Differences | None:
@@ -208,7 +209,10 @@ class Command:
 
     def exactly_matching_runs(self) -> list[PastRun]:
         """Return the runs that this very command has launched, newest first."""
-        return [run for run in runs_of_task(self.slurm, self._runs()) if run.match and run.match.is_exact]
+        return self._select_exact_matches(self._runs())
+
+    def _select_exact_matches(self, earlier: list[PastRun]) -> list[PastRun]:
+        return [run for run in runs_of_task(self.slurm, earlier) if run.match and run.match.is_exact]
 
     def _runs(self) -> list[PastRun]:
         folders = runs.find_runs(self.runs_dir, self.spec.name)
@@ -226,7 +230,10 @@ class Command:
 
     def find_twins(self) -> list[RunFolder]:
         """Return the live runs of this very command."""
-        return [run.folder for run in self.exactly_matching_runs() if has_processes(run.folder, self.slurm, self.port)]
+        # Most runs have ended, and their state is cheaper to find out than whether they match.
+        unfinished = [run for run in self._runs() if skim.read_state(run.folder) not in FINAL]
+        matching = self._select_exact_matches(unfinished)
+        return [run.folder for run in matching if has_processes(run.folder, self.slurm, self.port)]
 
     def _checkpoint_dir(self, job: str) -> Path | None:
         """Return the `checkpoint.dir` of the run `job`, if it is a directory outside the run's."""
@@ -406,7 +413,8 @@ class CommandRun(StoredRun):
             (self.command.invocation.identity.words[position], record.identity.words[position])
             for position in changed.words
         )
-        return tuple(now.text for now, before in pairs if now.with_hashed_texts(record.folder.job).text == before.text)
+        job = record.folder.job
+        return tuple(now.text for now, before in pairs if now.with_hashed_texts(job).text == before.text)
 
     def _is_incidental(self, changed: Differences) -> bool:
         """Whether only today's date differs, and variables that neither the job's code nor its settings mention.
@@ -439,8 +447,11 @@ class CommandRun(StoredRun):
     def is_live(self) -> bool:
         """Whether the run is live. If this command replaces one that is still saving, wait for that first."""
         deadline = time.monotonic() + self.command.spec.preempt.grace_s
+        state = self.state
+        if state in FINAL:
+            return False
         is_predecessor = self.command.resume is not None or self.command.has_launched(self.folder)
-        if is_predecessor and self.state == JobState.STOPPING and self._has_processes():
+        if is_predecessor and state == JobState.STOPPING and self._has_processes():
             self.command.say(f"zrun: waiting for {self.job}, which is stopping")
             while self.state == JobState.STOPPING and is_supervised(self.folder) and time.monotonic() < deadline:
                 time.sleep(_POLL_S)

@@ -8,6 +8,7 @@ files count as the same if their contents are. reading.py makes the Values.
 import hashlib
 import json
 from dataclasses import dataclass
+from json.encoder import encode_basestring_ascii
 
 import msgspec
 
@@ -15,7 +16,16 @@ from zrun.spec.identity.variables import never_counts
 
 
 def digest(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+    return _digest_of_json(json.dumps(value, sort_keys=True))
+
+
+def _salted_digest(salt: str, text: str) -> str:
+    """Return `digest([salt, text])`, but faster: a launch needs one for each variable and each earlier run."""
+    return _digest_of_json(f"[{encode_basestring_ascii(salt)}, {encode_basestring_ascii(text)}]")
+
+
+def _digest_of_json(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 class Value(msgspec.Struct, frozen=True, array_like=True):
@@ -53,7 +63,9 @@ class Value(msgspec.Struct, frozen=True, array_like=True):
 
     def with_hashed_texts(self, salt: str) -> "Value":
         """Return the value with digests for its texts, which may be secret."""
-        return msgspec.structs.replace(self, text=digest([salt, self.text]), shape=digest([salt, self.shape]))
+        text = _salted_digest(salt, self.text)
+        shape = text if self.shape == self.text else _salted_digest(salt, self.shape)
+        return msgspec.structs.replace(self, text=text, shape=shape)
 
 
 @dataclass(frozen=True, slots=True)
