@@ -178,7 +178,7 @@ def test_a_chart_is_enlarged_compared_and_zoomed(site, open_page, picture):
     expect(caption).to_contain_text(re.compile(r"Steps 50\d to 75\d"))
     page.get_by_role("button", name="Reset zoom").click()
     expect(caption).to_contain_text("Steps 10 to 1,000")
-    page.get_by_label("metric").select_option("drift")
+    page.get_by_role("combobox", name="metric", exact=True).select_option("drift")
     page.get_by_role("button", name="By time").click()
     expect(caption).to_contain_text("2 values of zero or less")
     expect(caption).to_contain_text("Time 0:00:00")

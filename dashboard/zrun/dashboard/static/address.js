@@ -25,10 +25,10 @@ export function address(job, part = "", rest = "") {
   return `#/${[job || (part && NO_JOB), part, rest].filter((one) => one !== "").map(encodeURIComponent).join("/")}`;
 }
 
-/** The address of a page with the parameters that it last had in this browser tab. For links between tabs. */
-export function lastAddress(job, part = "") {
+/** The address of a page with the parameters that it last had in this browser tab, after any `changes`. */
+export function lastAddress(job, part = "", changes = {}) {
   const path = address(job, part);
-  return withQuery(path, route.value.job === job && route.value.part === part ? route.value.query : recall(path));
+  return withQuery(path, route.value.job === job && route.value.part === part ? route.value.query : recall(path), changes);
 }
 
 /** A parameter of the current page, or "". A component that reads one is rendered again when it changes. */
@@ -36,18 +36,20 @@ export const parameter = (name) => route.value.query.get(name) ?? "";
 
 /** Changes parameters at once, without a new history entry. "", 0, false and null remove one, and true is "1". */
 export function setParameters(changes) {
-  const { job, part, rest, query: before } = route.peek();
+  const { job, part, rest, query } = route.peek();
+  const hash = withQuery(address(job, part, rest), query, changes);
+  enter(hash);
+  history.replaceState(null, "", hash);
+}
+
+function withQuery(path, before, changes) {
   const query = new URLSearchParams(before);
   for (const [name, value] of Object.entries(changes)) {
     if (value) query.set(name, value === true ? "1" : value);
     else query.delete(name);
   }
-  const hash = withQuery(address(job, part, rest), query);
-  enter(hash);
-  history.replaceState(null, "", hash);
+  return String(query) ? `${path}?${query}` : path;
 }
-
-const withQuery = (path, query) => (String(query) ? `${path}?${query}` : path);
 
 function enter(hash) {
   const entered = parse(hash);

@@ -1,10 +1,11 @@
 // Small charts of the loss, step time, other metrics, memory and GPUs, on the timeline's axis.
 
+import { lastAddress } from "./address.js";
 import { badLossIndex, chartsOf, line, pointsOf } from "./curves.js";
 import { html, useEffect, useRef, useState } from "./html.js";
 import { drawMarkers, drawRanges } from "./overlays.js";
 import { LEFT, RIGHT } from "./scale.js";
-import { address, jobHistory, series } from "./store.js";
+import { jobHistory, series } from "./store.js";
 import { number } from "./format.js";
 
 const HEIGHT = 92;
@@ -55,7 +56,7 @@ function Strip({ chart, scale }) {
   }, [series.value, jobHistory.value, scale.width, scale.from, scale.to]);
   const isLastLoss = chart.id === loss?.name && !points[cursor];
   return html`<figure class="strip"><figcaption>${chart.label} ${isLastLoss ? html`<${LastLoss} loss=${loss} />` : html`<${Reading} point=${points[cursor] ?? points.at(-1)} format=${chart.format} isReported=${!chart.measured} />`}</figcaption>
-    <a class="enlarge" href=${`${address(job, "charts")}?metric=${encodeURIComponent(chart.id)}`} aria-label=${`Enlarge ${chart.label}`}>Enlarge</a><div ref=${box}></div></figure>`;
+    <a class="enlarge" href=${lastAddress(job, "charts", { metric: chart.id, other_metric: null, from: null, to: null })} aria-label=${`Enlarge ${chart.label}`}>Enlarge</a><div ref=${box}></div></figure>`;
 }
 
 /** The loss that `zrun status` and the list of jobs show. It is one rank's, while the curve is the mean of all. */

@@ -58,12 +58,6 @@ export function line(points, smoothing = 0) {
 
 export const curve = (columns, name, byStep, smoothing = 0) => line(pointsOf(columns, name, byStep), smoothing);
 
-/** An incident without a step, such as a lost node, is placed at the last step sampled before it. */
-export function incidentPosition(columns, incident, byStep) {
-  if (!byStep) return incident.opened_at_s - columns.at_s[0];
-  return incident.step ?? columns.step[columns.at_s.findLastIndex((at) => at <= incident.opened_at_s)] ?? 0;
-}
-
 /** The point of the step at which a loss became non-finite, or -1. Its report may have arrived later. */
 export function badLossIndex(columns, loss) {
   return columns.step.findIndex((step, i) => columns.attempt[i] === loss.attempt && step >= loss.step);

@@ -1,82 +1,101 @@
 // The Charts tab: one large chart with a choice of axes, smoothing, zoom and a second run. The choices are kept in the URL.
 
-import { setParameters } from "./address.js";
-import { get, jobPath } from "./api.js";
-import { badLossIndex, chartsOf, incidentPosition, pointsOf } from "./curves.js";
-import { html, useEffect, useState } from "./html.js";
+import { parameter, route, setParameters } from "./address.js";
+import { otherChart, OtherMetric, RunEvents, RunMenu } from "./comparison.js";
+import { chartsOf } from "./curves.js";
+import { html } from "./html.js";
 import { IncidentList } from "./incident-list.js";
 import { Plot } from "./plot.js";
-import { jobHistory, route, series } from "./store.js";
+import { EXACT_STEPS, markersOf, storedPoints, useExactPoints, useOtherRun } from "./runs.js";
+import { jobHistory, series } from "./store.js";
 import { count, number, span } from "./format.js";
 
-const REFRESH_MS = 5000;
 const MAX_SMOOTHING = 0.99;
+const MAX_X = 1e12; // the axis has no ticks for more
+const NO_ZOOM = { from: null, to: null };
 
-/** The response with another job's series, or null. */
-function useComparison(job) {
-  const [responses, setResponses] = useState(new Map());
-  useEffect(() => {
-    if (!job) return undefined;
-    const load = () => get(jobPath(job, "/series")).then((response) => setResponses((known) => new Map(known).set(job, response)));
-    load();
-    const timer = setInterval(() => document.hidden || load(), REFRESH_MS);
-    return () => clearInterval(timer);
-  }, [job]);
-  return responses.get(job) ?? null;
+function readZoom() {
+  const [from, to] = [Number(parameter("from")), Number(parameter("to"))];
+  return parameter("to") && to - from >= 1 && from > -MAX_X && to < MAX_X ? [from, to] : null;
+}
+
+function zoomTo(low, high) {
+  const [from, to] = [Math.round(low), Math.round(high)];
+  if (to > from) setParameters({ from: String(from), to: String(to) });
+}
+
+/** One run in the chart. Its `markers` are null until its history has come. */
+function describeRun(runSeries, history, chart, table, byStep) {
+  return { job: runSeries.job, series: runSeries, chart, points: storedPoints(runSeries, chart, byStep), markers: history ? markersOf(runSeries, history, table, byStep) : null };
 }
 
 export function Explorer() {
-  const { job, query } = route.value;
   const charts = series.value ? chartsOf(series.value) : [];
-  const chart = charts.find(({ id }) => id === query.get("metric")) ?? charts[0];
+  const chart = charts.find(({ id }) => id === parameter("metric")) ?? charts[0];
   const hasSteps = chart?.table !== "usage";
-  const [byStep, log, otherJob] = [hasSteps && query.get("x") !== "time", query.has("log"), query.get("compare") ?? ""];
-  const smoothing = Math.min(Math.max(Number(query.get("smooth")) || 0, 0), MAX_SMOOTHING);
-  const [zoom, setZoom] = useState(null);
-  const [runs, setRuns] = useState(null);
-  const other = useComparison(otherJob);
-  useEffect(() => { get("/api/jobs").then(({ value }) => setRuns((value?.jobs ?? []).filter((run) => run.job !== job))); }, [job]);
-  useEffect(() => setZoom(null), [byStep, hasSteps]);
+  const [byStep, log] = [hasSteps && parameter("x") !== "time", route.value.query.has("log")];
+  const smoothing = Math.min(Math.max(Number(parameter("smooth")) || 0, 0), MAX_SMOOTHING);
+  const other = useOtherRun(parameter("compare"));
+  const second = otherChart(series.value, chart, other.series);
+  const stored = !chart ? [] : [
+    describeRun(series.value, jobHistory.value, chart, chart.table, byStep),
+    ...(other.series ? [describeRun(other.series, other.history, second.chart, chart.table, byStep)] : []),
+  ];
+  const xs = stored.flatMap(({ points, markers }) => [...points, ...(markers ?? [])]).flatMap(({ x, since }) => [x, byStep ? since ?? x : x]);
+  const zoom = readZoom();
+  const [from, to] = zoom ?? (xs.length ? [Math.min(...xs), Math.max(...xs, Math.min(...xs) + 1)] : [0, 1]);
+  const exact = [0, 1].map((i) => useExactPoints(stored[i]?.series, stored[i]?.chart, stored[i]?.points ?? [], byStep ? [from, to] : null));
   if (!chart) return html`<section class="card nothing"><h2>No steps have been recorded.</h2></section>`;
 
-  const columns = series.value[chart.table];
-  const curves = [series.value, ...(other?.value ? [other.value] : [])].map((run) => (run[chart.table] ? pointsOf(run[chart.table], chart.name, byStep) : []));
-  const hidden = log ? curves.flat().filter(({ y }) => y !== null && y <= 0).length : 0;
-  const nonFinite = curves[0].find((point) => point.nonFinite);
-  const markers = [
-    ...jobHistory.value.incidents.map((incident) => ({ id: incident.id, x: incidentPosition(columns, incident, byStep) })),
-    ...(jobHistory.value.bad_losses ?? []).map((loss) => ({
-      id: loss.value, x: byStep ? loss.step : (series.value.columns.at_s[badLossIndex(series.value.columns, loss)] ?? loss.at_s) - columns.at_s[0],
-    })),
-  ];
-  const xs = [...curves.flat(), ...markers].map(({ x }) => x);
-  const { steps_per_point: steps = 1, every_s: every, omitted } = series.value;
-  const resolution = !hasSteps ? `One point per ${span(every)}. ` : steps > 1 ? `One point per ${number(steps)} steps. ` : "";
-  const [from, to] = zoom ?? (xs.length ? [Math.min(...xs), Math.max(...xs, Math.min(...xs) + 1)] : [0, 1]);
-  const zoomTo = (low, high) => high - low >= 1 && setZoom([low, high]);
+  const runs = stored.map((run, i) => ({ ...run, ...exact[i] }));
   const formatX = byStep ? (step) => number(Math.round(step)) : elapsed;
+  const chooseMetric = ({ target }) => {
+    const keepsAxis = charts.find(({ id }) => id === target.value).table === chart.table;
+    setParameters({ metric: target.value, other_metric: null, ...(!keepsAxis && NO_ZOOM) });
+  };
+  const chooseAxis = (wantsSteps) => wantsSteps !== byStep && setParameters({ x: !wantsSteps && "time", ...NO_ZOOM });
   return html`<section class="card explorer"><h2 class="hidden">Charts</h2><div class="filters">
-      <label>metric <select value=${chart.id} onChange=${(event) => setParameters({ metric: event.target.value })}>${charts.map(({ id, label }) => html`<option value=${id}>${label}</option>`)}</select></label>
-      <div class="choice" role="group" aria-label="Horizontal axis"><button type="button" aria-pressed=${byStep} disabled=${!hasSteps} onClick=${() => setParameters({ x: "" })}>By step</button>
-        <button type="button" aria-pressed=${!byStep} onClick=${() => setParameters({ x: "time" })}>By time</button></div>
-      <button type="button" aria-pressed=${log} onClick=${() => setParameters({ log: log ? "" : "1" })}>Log scale</button>
-      <label>smoothing <input type="range" min="0" max=${MAX_SMOOTHING} step="0.01" value=${smoothing} onInput=${(event) => setParameters({ smooth: Number(event.target.value) })} /></label>
-      <label class="grow">compare with <select value=${otherJob} disabled=${!runs?.length} onChange=${(event) => setParameters({ compare: event.target.value })}>
-        <option value="">none</option>${runs?.map((run) => html`<option value=${run.job}>${run.job}</option>`)}</select></label>
+      <label>metric <select value=${chart.id} onChange=${chooseMetric}>${charts.map(({ id, label }) => html`<option value=${id}>${label}</option>`)}</select></label>
+      <div class="choice" role="group" aria-label="Horizontal axis"><button type="button" aria-pressed=${byStep} disabled=${!hasSteps} onClick=${() => chooseAxis(true)}>By step</button>
+        <button type="button" aria-pressed=${!byStep} onClick=${() => chooseAxis(false)}>By time</button></div>
+      <button type="button" aria-pressed=${log} onClick=${() => setParameters({ log: !log })}>Log scale</button>
+      <label class="grow">smoothing <input type="range" min="0" max=${MAX_SMOOTHING} step="0.01" value=${smoothing} onInput=${(event) => setParameters({ smooth: Number(event.target.value) })} /></label>
       <button type="button" onClick=${() => zoomTo((from + to) / 2, to)}>Zoom in</button>
-      <button type="button" disabled=${!zoom} onClick=${() => setZoom(null)}>Reset zoom</button></div>
-    ${other?.error && html`<p class="error" role="alert">${other.error} ${other.hint}</p>`}
-    <${Plot} key=${[chart.id, byStep, log, other?.value?.job].join()} chart=${chart} curves=${curves} smoothing=${smoothing} labels=${[job, otherJob]} markers=${markers} range=${[from, to]} log=${log} byStep=${byStep}
-      formatX=${formatX} formatY=${chart.id === "step_s" ? (seconds) => `${number(seconds)} s` : chart.format} onZoom=${zoomTo} onReset=${() => setZoom(null)} />
-    <p class="dim caption">${byStep ? "Steps" : "Time"} ${formatX(from)} to ${formatX(to)}. ${resolution}Drag to zoom.
-      ${curves.flat().some(({ low, high }) => low < high) && " The line is the mean over a point's ranks and samples. The band spans the lowest and highest values."}
-      ${smoothing > 0 && ` Smoothed by ${smoothing}.`}
-      ${nonFinite && ` Red marks values that are not finite, the first by step ${number(nonFinite.step)}.`}
-      ${omitted && html` Some metrics have no chart; <code>zrun metrics</code> exports them all.`}
-      ${hidden > 0 && ` Not shown on a log scale: ${count(hidden, "value")} of zero or less.`}
-      ${curves[1]?.length === 0 && ` ${otherJob} has no ${chart.label}.`}
-      ${runs?.length === 0 && html` To compare runs, use <code>zrun dashboard --all</code>.`}</p>
-    <${IncidentList} /></section>`;
+      <button type="button" disabled=${!zoom} onClick=${() => setParameters(NO_ZOOM)}>Reset zoom</button></div>
+    <div class="filters"><${RunMenu} job=${route.value.job} /><${OtherMetric} ...${second} /></div>
+    ${other.failure && html`<p class="error" role="alert">${other.failure.error} ${other.failure.hint}</p>`}
+    <${Plot} key=${JSON.stringify([byStep, log, runs.map((run) => [run.job, run.chart?.id])])} runs=${runs} smoothing=${smoothing} range=${[from, to]} log=${log} byStep=${byStep}
+      formatX=${formatX} formatY=${chart.id === "step_s" ? (seconds) => `${number(seconds)} s` : chart.format} onZoom=${zoomTo} onReset=${() => setParameters(NO_ZOOM)} />
+    <p class="dim caption">${byStep ? "Steps" : "Time"} ${formatX(from)} to ${formatX(to)}. Drag to zoom. ${remarks(runs, [from, to], byStep, smoothing, log).join(" ")}
+      ${series.value.omitted && html` Some metrics have no chart; <code>zrun metrics</code> exports them all.`}</p>
+    ${parameter("compare") ? html`<${RunEvents} runs=${runs} />` : html`<${IncidentList} />`}</section>`;
+}
+
+/** What a reader must know so as not to misread the chart. */
+function remarks(runs, [from, to], byStep, smoothing, log) {
+  const points = runs.flatMap((run) => run.points);
+  const hidden = log ? points.filter(({ y }) => y !== null && y <= 0).length : 0;
+  const about = (run, text) => text && (runs.length > 1 ? `${run.job}: ${text[0].toLowerCase()}${text.slice(1)}` : text);
+  const firstNonFinite = (run) => run.points.find((point) => point.nonFinite);
+  return [
+    ...runs.map((run) => about(run, resolution(run, from, to, byStep))),
+    points.some(({ x, low, high }) => low < high && x >= from && x <= to) && "The line is the mean over a point's ranks and samples. The band spans the lowest and highest values.",
+    smoothing > 0 && `Smoothed by ${smoothing}.`,
+    ...runs.filter(firstNonFinite).map((run) => about(run, `Red marks values that are not finite, the first by step ${number(firstNonFinite(run).step)}.`)),
+    hidden > 0 && `Not shown on a log scale: ${count(hidden, "value")} of zero or less.`,
+    runs.some(({ markers }) => markers?.some(({ id }) => id === "↻")) && "↻ marks a restart.",
+    runs[1] && !runs[1].chart && `${runs[1].job} has no ${runs[0].chart.label}.`,
+  ].filter(Boolean);
+}
+
+/** Says that a run's points in the range are averages, and how to get its values. Empty if they are values. */
+function resolution({ series: { steps_per_point: width, every_s: every }, chart, points, failure }, from, to, byStep) {
+  if (chart?.table === "usage") return `One point per ${span(every)}.`;
+  if (!points.some(({ x, since }) => since !== undefined && x >= from && (byStep ? since : x) <= to)) return "";
+  const said = `One point per ${number(width)} steps, their average.`;
+  if (failure) return `${said} Single values are missing: ${failure.error.replace(/\.?$/, ".")}`;
+  if (chart.measured || (byStep && to - from <= EXACT_STEPS)) return said;
+  return `${said} For single values, zoom in to ${number(EXACT_STEPS)} steps${byStep ? "" : ", by step"}.`;
 }
 
 /** 3725 -> "1:02:05" */

@@ -36,21 +36,23 @@ function runsOf(points, test) {
   return runs;
 }
 
-/** Draws a vertical line at each marker's x, with its id above if it has one. */
-export function drawMarkers(u, markers, stroke) {
+export const LABEL_HEIGHT = 14;
+
+/** Draws a vertical line at each marker's x. Its id, if it has one, goes into the `row` above. Earlier markers' ids take precedence. */
+export function drawMarkers(u, markers, stroke, row = 0) {
   const { ctx, bbox } = u;
   ctx.save();
   Object.assign(ctx, { strokeStyle: stroke, fillStyle: stroke, lineWidth: 1, textAlign: "center", textBaseline: "bottom", font: `bold ${11 * devicePixelRatio}px sans-serif` });
   ctx.setLineDash([3, 3]);
   ctx.beginPath();
-  let labelledAt = -Infinity;
+  const labelled = [];
   for (const marker of markers.filter(({ x }) => x >= u.scales.x.min && x <= u.scales.x.max)) {
     const x = Math.round(u.valToPos(marker.x, "x", true)) + 0.5;
     ctx.moveTo(x, bbox.top);
     ctx.lineTo(x, bbox.top + bbox.height);
-    if (marker.id && Math.abs(x - labelledAt) > 16 * devicePixelRatio) {
-      ctx.fillText(marker.id, x, bbox.top - 3);
-      labelledAt = x;
+    if (marker.id && labelled.every((other) => Math.abs(x - other) > 16 * devicePixelRatio)) {
+      ctx.fillText(marker.id, x, bbox.top - 3 - row * LABEL_HEIGHT * devicePixelRatio);
+      labelled.push(x);
     }
   }
   ctx.globalAlpha = 0.55;

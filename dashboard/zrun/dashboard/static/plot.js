@@ -1,11 +1,12 @@
-// The large chart. Only its curves, smoothing, markers and range may change; for anything else, give it a new key.
+// The large chart. Only its points, smoothing, markers and range may change; for anything else, give it a new key.
 /* global uPlot */
 
 import { colour, dark, FONT, ticksFor, visible } from "./charts.js";
 import { line } from "./curves.js";
 import { html, useLayoutEffect, useRef } from "./html.js";
-import { drawMarkers, drawRanges } from "./overlays.js";
+import { drawMarkers, drawRanges, LABEL_HEIGHT } from "./overlays.js";
 import { TICK_INTERVALS } from "./scale.js";
+import { number } from "./format.js";
 
 const STEP_INTERVALS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((factor) => factor * 10 ** power)).flat();
 
@@ -35,28 +36,29 @@ export function Plot(props) {
   return html`<div class="plot" ref=${box} onDblClick=${props.onReset}></div>`;
 }
 
-function alignedData({ curves, smoothing, log }) {
-  return uPlot.join(curves.map((points) => line(points, smoothing)).map(([xs, ys]) => [xs, ys.map((y) => (log && y <= 0 ? null : y))]));
+function alignedData({ runs, smoothing, log }) {
+  return uPlot.join(runs.map(({ points }) => line(points, smoothing)).map(([xs, ys]) => [xs, ys.map((y) => (log && y <= 0 ? null : y))]));
 }
 
 function plotOptions(latest) {
-  const { chart, curves, labels, log, byStep, formatX, formatY } = latest.current;
+  const { runs, log, byStep, formatX, formatY } = latest.current;
+  const [{ chart }] = runs;
+  const label = (run) => (run.chart && runs.some((one) => one.chart && one.chart.id !== chart.id) ? `${run.job}, ${run.chart.label}` : run.job);
   const style = getComputedStyle(document.documentElement);
   const [text, grid, marker, ...strokes] = ["--dim", "--hair", "--bad", "--curve", "--good"].map((name) => colour(style.getPropertyValue(name)));
   const axis = (format) => ({ font: FONT, stroke: text, ticks: { show: false }, grid: { stroke: grid, width: 1 }, values: (u, ticks) => ticks.map((tick) => (tick === null ? "" : format(tick))) });
-  const readout = (format) => (u, value) => (value === null || value === undefined ? "–" : format(value));
   return {
-    padding: [20, 24, 0, 0],
-    scales: { x: { time: false, range: () => latest.current.range }, y: { distr: log ? 3 : 1, range: (u) => yRange(visible(u, latest.current.curves.flat()), log) } },
+    padding: [6 + LABEL_HEIGHT * runs.length, 24, 0, 0],
+    scales: { x: { time: false, range: () => latest.current.range }, y: { distr: log ? 3 : 1, range: (u) => yRange(visible(u, latest.current.runs.flatMap(({ points }) => points)), log) } },
     axes: [{ ...axis(formatX), size: 30, space: 80, incrs: byStep ? STEP_INTERVALS : TICK_INTERVALS }, { ...axis(formatY), size: 70, space: 36, ...ticksFor(chart), ...(log && { splits: logTicks, filter: (u, ticks) => ticks }) }],
     series: [
-      { label: byStep ? "step" : "time", value: readout(formatX) },
-      ...curves.map((_, i) => ({ label: labels[i], stroke: strokes[i], dash: i ? [6, 3] : [], width: 1.5, value: readout(formatY) })),
+      { label: byStep ? "step" : "time", value: (u, x) => (typeof x === "number" ? formatX(x) : "–") },
+      ...runs.map((run, i) => ({ label: label(run), stroke: strokes[i], dash: i ? [6, 3] : [], width: 1.5, value: (u, y, _, at) => readout(latest.current, i, y, u.data[0][at], u.data[0][u.cursor.idx]) })),
     ],
     cursor: { y: false, drag: { x: true, y: false, setScale: false, dist: 4 }, dataIdx: nearestSample },
     hooks: {
-      drawAxes: [(u) => latest.current.curves.forEach((points, i) => drawRanges(u, points, strokes[i], marker, latest.current.smoothing > 0))],
-      draw: [(u) => drawMarkers(u, latest.current.markers, marker)],
+      drawAxes: [(u) => latest.current.runs.forEach(({ points }, i) => drawRanges(u, points, strokes[i], marker, latest.current.smoothing > 0))],
+      draw: [(u) => latest.current.runs.forEach(({ markers }, i) => drawMarkers(u, markers ?? [], runs.length > 1 ? strokes[i] : marker, i))],
       setSelect: [(u) => {
         const { left, width } = u.select;
         u.setSelect({ width: 0, height: 0 }, false);
@@ -64,6 +66,17 @@ function plotOptions(latest) {
       }],
     },
   };
+}
+
+/** A run's value in the legend, with all that makes it differ from what the script reported at the cursor. */
+function readout({ runs, smoothing, byStep, formatX, formatY }, index, y, x, cursorX) {
+  const point = runs[index].points.find((one) => one.x === x);
+  if (typeof y !== "number" || !point) return "–";
+  const isMean = point.low < point.high;
+  const notes = point.since < point.step ? [`${isMean ? "mean of" : "in"} steps ${number(point.since)}–${number(point.step)}`]
+    : [isMean && "mean", x !== cursorX && `at ${byStep ? "step " : ""}${formatX(x)}`];
+  const said = [smoothing > 0 && "smoothed", ...notes].filter(Boolean).join(", ");
+  return said ? `${formatY(y)} (${said})` : formatY(y);
 }
 
 /** The range includes the extremes, so that neither downsampling nor smoothing hides a spike. */

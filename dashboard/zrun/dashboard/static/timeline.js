@@ -1,5 +1,6 @@
 // The timeline of attempts and incidents, with metric charts on the same axis.
 
+import { parameter, setParameters } from "./address.js";
 import { Charts } from "./charts.js";
 import { html, useLayoutEffect, useRef, useState } from "./html.js";
 import { LEFT, RIGHT, scaleOf } from "./scale.js";
@@ -15,7 +16,7 @@ const ZOOMS = [["all", "All"], [3600, "Last hour"], [600, "Last 10 min"], [60, "
 export function Timeline({ usage }) {
   const box = useRef();
   const [width, setWidth] = useState(0);
-  const [zoom, setZoom] = useState("all");
+  const [zoom] = ZOOMS.find(([seconds]) => String(seconds) === parameter("last")) ?? ZOOMS[0];
   useLayoutEffect(() => {
     const watch = new ResizeObserver(([{ contentRect }]) => setWidth(Math.floor(contentRect.width)));
     watch.observe(box.current);
@@ -23,13 +24,13 @@ export function Timeline({ usage }) {
   }, []);
   const begin = jobHistory.value.submitted_at_s;
   const end = now.value.ended_at_s ?? now.value.now_s;
-  const zooms = ZOOMS.filter(([seconds]) => seconds === "all" || end - begin > 1.5 * seconds);
+  const zooms = ZOOMS.filter(([seconds]) => seconds === "all" || seconds === zoom || end - begin > 1.5 * seconds);
   const from = zoom === "all" ? begin : Math.max(begin, end - zoom);
   const grain = 2 ** Math.ceil(Math.log2(Math.max(end - from, 1) / Math.max(width, 200))); // a pixel or two: no need to draw for less
   const scale = scaleOf(jobHistory.value, Math.floor(from / grain) * grain, Math.ceil(Math.max(end, from + 1) / grain) * grain, Math.max(width, 200));
   return html`<header><h2 id="story">${usage ? "Memory and GPUs" : "Timeline"}</h2><span class="dim">${count(jobHistory.value.attempts_total, "attempt")}, ${count(jobHistory.value.incidents_total, "incident")} in ${span(end - begin)}</span>
       ${zooms.length > 1 && html`<div class="choice" role="group" aria-label="Time shown">${zooms.map(([value, name]) => html`
-        <button type="button" aria-pressed=${zoom === value} onClick=${() => setZoom(value)}>${name}</button>`)}</div>`}</header>
+        <button type="button" aria-pressed=${zoom === value} onClick=${() => setParameters({ last: value !== "all" && value })}>${name}</button>`)}</div>`}</header>
     <div class="timeline-chart" ref=${box}>${width > 0 && html`<${AttemptBars} scale=${scale} /><${Charts} scale=${scale} usage=${usage} />${!usage && html`<${TimeChart} scale=${scale} />`}`}</div>`;
 }
 

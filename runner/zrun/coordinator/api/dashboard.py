@@ -12,6 +12,7 @@ from zrun.coordinator.api.dashboard_feed import DashboardFeed
 from zrun.coordinator.api.job_queries import LARGEST_NUMBER, job_finder
 from zrun.coordinator.api.openapi import DocumentedRoute
 from zrun.coordinator.api.responses import AttemptExits, DashboardState, JobNodeList, JobSettings, RankList, TimeSeries
+from zrun.coordinator.api.step_values import add_step_values
 from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.jobs.record import JobRecord
@@ -105,6 +106,8 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     async def series(record: JobRecord = requested_job) -> TimeSeries:
         """Return the data of the charts, in columns of equal length. Times are machine time."""
         return cast("TimeSeries", {"job": record.id, **record.chart_series.to_dict()})
+
+    add_step_values(router, requested_job)
 
     @router.get("/api/jobs/{job}/attempts/{number}")
     async def attempt(

@@ -279,6 +279,13 @@ class TimeSeries(TypedDict):
     omitted: bool
 
 
+class StepValues(TypedDict):
+    """`columns` is like that of a TimeSeries, with one metric, a point per attempt and step, and no times."""
+
+    job: str
+    columns: dict[str, list[float | None]]
+
+
 class AttemptExits(TypedDict):
     job: str
     attempt: int

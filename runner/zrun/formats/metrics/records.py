@@ -8,6 +8,7 @@ import heapq
 import json
 import math
 import os
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from operator import attrgetter
@@ -21,6 +22,8 @@ from zrun.core.strings.text import escape_surrogates, limit_integers, shorten_st
 Value = float | int | bool | str | None
 LONGEST_TEXT: Final = 4000
 _NON_FINITE: Final = ("nan", "inf", "-inf")
+_STEP: Final = re.compile(rb'"step":(\d{1,19}),')
+"""A line's first match is the record's own step, which precedes its values."""
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 
 
@@ -81,15 +84,21 @@ def list_files(folder: RunFolder) -> list[Path]:
     return sorted(folder.metrics.glob("*.jsonl"))
 
 
-def read_records(files: Iterable[Path]) -> Iterator[Record]:
-    """Yield the records of several nodes, merged by attempt and then by time. Raises OSError."""
-    return heapq.merge(*map(_read_file, files), key=attrgetter("attempt", "at"))
+def read_records(files: Iterable[Path], steps: range | None = None) -> Iterator[Record]:
+    """Yield the records of several nodes, merged by attempt and then by time. Raises OSError.
+
+    With `steps`, the lines of other steps are skipped without being parsed.
+    """
+    return heapq.merge(*(_read_file(path, steps) for path in files), key=attrgetter("attempt", "at"))
 
 
-def _read_file(path: Path) -> Iterator[Record]:
+def _read_file(path: Path, steps: range | None) -> Iterator[Record]:
     """Yield a node's records without the damaged and the repeated ones."""
+    lines = _read_lines(path)
+    if steps is not None:
+        lines = (line for line in lines if (step := _STEP.search(line)) and int(step[1]) in steps)
     newest: dict[tuple[int, int], Record] = {}
-    for record in filter(None, map(Record.parse, _read_lines(path))):
+    for record in filter(None, map(Record.parse, lines)):
         before = newest.get((record.attempt, record.rank))
         # A repeated line has neither a higher count nor a later time. The count alone would not tell, because it
         # starts again if a rank re-executes itself.
