@@ -5,15 +5,11 @@ import { html, render, useEffect } from "./html.js";
 import { JobPage } from "./job.js";
 import { JobList } from "./jobs.js";
 import { address, link, lostAt, now, over, route, start, jobHistory } from "./store.js";
+import { LogOut } from "./session.js";
 import { clock } from "./format.js";
 
 const LINKS = { connecting: "connecting", live: "live", lost: "not connected" };
 const PAGES = new Map([["", JobList]]); // those that belong to no job, by the part of their address
-
-async function logOut() {
-  await fetch("/logout", { method: "POST" }).catch(() => null);
-  location.replace("/login");
-}
 
 function Top() {
   const { job } = route.value;
@@ -27,7 +23,7 @@ function Top() {
     <a class="brand" href="#/" aria-label="zrun, all jobs"><svg viewBox="0 0 20 20" aria-hidden="true"><path d="M4 5h12L4 15h12" /></svg>zrun</a>
     ${job && html`<nav aria-label="Breadcrumb"><a href=${lastAddress("")}>Jobs</a><span aria-hidden="true">/</span><a href=${address(job)} aria-current="page">${jobHistory.value?.name || job}</a></nav>`}
     <span class=${`link ${ended ? "ended" : link.value}`} role="status">${ended ? "ended" : readOnly ? "read-only" : LINKS[link.value]}</span>
-    <button type="button" class="quiet" onClick=${logOut}>Log out</button>
+    <${LogOut} />
   </header>`;
 }
 

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 from urllib.parse import parse_qs
 
@@ -24,7 +25,7 @@ from zrun.coordinator.api.stream import ChangeFeed
 from zrun.coordinator.api.workload_access import workload_guard
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.commands import Commands
-from zrun.coordinator.server.auth import GRANT, STILL_AUTHORIZED, rate_limit_response
+from zrun.coordinator.server.auth import GRANT, STILL_AUTHORIZED, rate_limit_response, session_cookie
 from zrun.coordinator.server.body_limit import limit_body
 from zrun.coordinator.server.event_stream import Events, EventStream, event, to_json
 from zrun.coordinator.server.hidden_secrets import hide_secrets
@@ -191,7 +192,10 @@ def login_router(keys: Keys, rate_limiter: AuthRateLimiter) -> APIRouter:
         return {"scope": request.scope[GRANT].scope}
 
     @router.post("/logout", tags=["queries"], status_code=204)
-    async def logout() -> Response:
+    async def logout(request: Request) -> Response:
+        """End the cookie's session, also for any copy of that cookie."""
+        with suppress(OSError):  # on a full disk, the session has still ended for this process
+            await asyncio.to_thread(keys.end_session, session_cookie(request.headers, keys) or "", time.time())
         response = Response(status_code=204)
         response.delete_cookie(keys.cookie_name, path="/", httponly=True, samesite="strict")
         return response

@@ -140,8 +140,7 @@ class AuthMiddleware:
         if grant is not None:
             return grant, False
 
-        # Other services on this host share the cookie header; their malformed cookies must not hide ours.
-        cookie = cookie_parser("; ".join(headers.getlist("cookie"))).get(self._keys.cookie_name)
+        cookie = session_cookie(headers, self._keys)
         session = self._keys.of_session(cookie, self._wall()) if cookie is not None else None
         return session, session is not None
 
@@ -158,6 +157,11 @@ class AuthMiddleware:
         except ValueError:
             return False
         return True
+
+
+def session_cookie(headers: Headers, keys: Keys) -> str | None:
+    # Other services on this host share the cookie header; their malformed cookies must not hide ours.
+    return cookie_parser("; ".join(headers.getlist("cookie"))).get(keys.cookie_name)
 
 
 def is_loopback(host: str) -> bool:

@@ -24,6 +24,7 @@ from starlette.types import ASGIApp
 from structlog.typing import FilteringBoundLogger
 
 from zrun.coordinator.server.auth import is_loopback
+from zrun.coordinator.server.logouts import Logouts
 from zrun.coordinator.server.tokens import Keys
 from zrun.core.auth.exposed_token import locate_token
 from zrun.core.errors import LaunchError, UsageError, ZrunError
@@ -99,7 +100,7 @@ class Listener:
         self._certificate = Certificate(*tls) if tls else None
         self._read_token = partial(read_token, token_file, is_of_run=is_of_run)
         self.token = self._read_token()
-        self.keys = Keys(self.token)
+        self.keys = Keys(self.token, Logouts(token_file.with_name("logouts")))
         """Verifies the credentials of requests."""
         self._socket = bind(host, port)
 

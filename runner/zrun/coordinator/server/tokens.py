@@ -1,6 +1,6 @@
 """Verifies tokens and dashboard sessions, and defines what each scope may do.
 
-A session is a signed token: it survives a restart and becomes invalid when the admin token changes.
+A session is a signed token: it survives a restart, and ends with a logout or when the admin token changes.
 
 A valid token yields a `Grant` with one of these scopes:
 
@@ -13,8 +13,10 @@ A valid token yields a `Grant` with one of these scopes:
 
 import hashlib
 import re
+import secrets
 from typing import Final
 
+from zrun.coordinator.server.logouts import Logouts
 from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token, is_same, read, sign
 
 SESSION_S: Final = 12 * 3600
@@ -31,7 +33,8 @@ _WORKLOAD_REQUESTS: Final = re.compile(
 class Keys:
     """Signs and verifies credentials with the admin token. `replace` revokes all of them."""
 
-    def __init__(self, token: str) -> None:
+    def __init__(self, token: str, logouts: Logouts | None = None) -> None:
+        self._logouts = logouts or Logouts()
         self.replace(token)
 
     def replace(self, token: str) -> None:
@@ -51,8 +54,16 @@ class Keys:
         """Whether this is a node's credential, BODY.SIGNATURE, from `sign_node_credential`."""
         return is_same(token, self.sign_node_credential(token.rpartition(".")[0]))
 
-    def of_session(self, token: str, now: float) -> Grant | None:
-        return read(self._token, token, now, _SESSION)
+    def of_session(self, session: str, now: float) -> Grant | None:
+        """Return what a session, ID.TOKEN, grants. Its token is signed for that id alone."""
+        session_id, _, token = session.partition(".")
+        grant = read(self._token, token, now, f"{_SESSION} {session_id}")
+        return None if grant is None or self._logouts.has(session_id, grant.expires_at) else grant
+
+    def end_session(self, session: str, now: float) -> None:
+        """Make a session, and so every copy of its cookie, invalid. Raises OSError if that cannot be stored."""
+        if (grant := self.of_session(session, now)) is not None:
+            self._logouts.add(session.partition(".")[0], grant.expires_at, now)
 
     def new_session(self, token: str, now: float) -> str | None:
         """Exchange an admin or viewer token for a session that does not outlive it. Return None for other tokens."""
@@ -60,7 +71,9 @@ class Keys:
         if grant is None or grant.scope not in _DASHBOARD_SCOPES:
             return None
         until = int(now) + SESSION_S
-        return derive_scoped_token(self._token, Grant(grant.scope, "", min(until, grant.expires_at or until)), _SESSION)
+        session_id = secrets.token_hex(12)
+        granted = Grant(grant.scope, "", min(until, grant.expires_at or until))
+        return f"{session_id}.{derive_scoped_token(self._token, granted, f'{_SESSION} {session_id}')}"
 
 
 def is_agent_request(kind: str, method: str, path: str) -> bool:

@@ -1,0 +1,41 @@
+"""Remembers the dashboard sessions that were logged out, until they would have expired.
+
+A session outlasts a restart of the coordinator, so its end must too. Each has an empty file, named EXPIRY-ID.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+
+from zrun.core.host.atomic_files import write_bytes
+from zrun.core.host.private_files import make_folder
+
+
+class Logouts:
+    """Without a `folder`, it remembers only for as long as the process lives."""
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self._folder = folder
+        self._names: set[str] = set()
+        if folder is not None:
+            with suppress(OSError):  # the first logout creates it
+                self._names = {path.name for path in folder.iterdir()}
+
+    def has(self, session_id: str, expires_at: int) -> bool:
+        return f"{expires_at}-{session_id}" in self._names
+
+    def add(self, session_id: str, expires_at: int, now: float) -> None:
+        """End a session, and forget those that have expired. After an OSError, it is ended until the next restart."""
+        name = f"{expires_at}-{session_id}"
+        expired = {other for other in tuple(self._names) if _has_expired(other, now)}
+        self._names -= expired
+        self._names.add(name)
+        if self._folder is not None:
+            make_folder(self._folder)
+            write_bytes(self._folder / name, b"")
+            for other in expired:
+                (self._folder / other).unlink(missing_ok=True)
+
+
+def _has_expired(name: str, now: float) -> bool:
+    expires_at = name.partition("-")[0]
+    return expires_at.isdecimal() and int(expires_at) <= now

@@ -1,0 +1,40 @@
+"""Logging in and out, in a real browser."""
+
+from contextlib import closing
+
+import httpx2
+from playwright.sync_api import expect
+from tests.dashboard.stage import Show
+
+expect.set_options(timeout=60_000)
+
+
+def test_a_copy_of_the_cookie_is_of_no_use_after_logging_out(show, open_page):
+    page, other = open_page(show, "#/"), open_page(show, "#/")
+    (cookie,) = page.context.cookies()
+
+    def ask_with_copy():
+        headers = {"cookie": f"{cookie['name']}={cookie['value']}"}
+        return httpx2.get(f"{show.served.address}/api/jobs", headers=headers, timeout=60).status_code
+
+    assert ask_with_copy() == 200
+    page.get_by_role("button", name="Log out").click()
+    expect(page.get_by_label("Token")).to_be_visible()
+    assert ask_with_copy() == 401
+    port = show.served.port
+    show.served.kill()
+    show.served.start(port)
+    assert ask_with_copy() == 401
+    assert other.request.get(f"{show.served.address}/api/jobs").status == 200
+
+
+def test_logging_out_without_a_coordinator_says_so_and_keeps_the_page(tmp_path, open_page):
+    with closing(Show(tmp_path, sizes=(2,))) as show:
+        page = open_page(show.begin(), f"#/{show.job}")
+        expect(page.get_by_role("heading", level=1)).to_have_text("gpt2")
+        show.served.kill()
+        page.get_by_role("button", name="Log out").click()
+        expect(page.get_by_role("dialog", name="Not logged out")).to_contain_text("expires within 12 hours")
+        page.get_by_role("button", name="Close").click()
+        expect(page.get_by_role("dialog")).to_have_count(0)
+        expect(page.get_by_role("heading", level=1)).to_have_text("gpt2")
