@@ -71,9 +71,8 @@ def test_only_listed_static_files_are_public_and_browsers_are_redirected_to_the_
     assert site.client.get("/login.js").status_code == 404
     assert site.client.get("/other.js").status_code == 401
     assert site.client.get("/login/../api/jobs").status_code == 401
-    page = site.client.get("/", headers={"Accept": "text/html"})
-    assert page.status_code == 401
-    assert "/login" in page.text
+    page = site.client.get("/", headers={"Accept": "text/html"}, follow_redirects=False)
+    assert (page.status_code, page.headers["location"], page.text) == (303, "/login", "")
 
 
 def test_every_answer_carries_the_security_headers(site: Site) -> None:

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import httpx2
 from playwright.sync_api import expect
-from tests.dashboard.stage import Show
+from tests.dashboard.stage import Show, write_log
 
 expect.set_options(timeout=60_000)
 
@@ -38,3 +38,21 @@ def test_logging_out_without_a_coordinator_says_so_and_keeps_the_page(tmp_path, 
         page.get_by_role("button", name="Close").click()
         expect(page.get_by_role("dialog")).to_have_count(0)
         expect(page.get_by_role("heading", level=1)).to_have_text("gpt2")
+
+
+def test_logging_in_leads_to_the_link_that_was_opened_also_when_the_session_has_ended(show, browser):
+    write_log(show.runs / show.job, 1, 1, [("info", "a line")])
+    link = f"{show.served.address}/#/{show.job}/log?rank=1"
+    with closing(browser.new_context()) as context:
+        context.set_default_timeout(60_000)
+        page = context.new_page()
+        page.goto(link)
+        for has_session_ended in (False, True):
+            if has_session_ended:
+                context.clear_cookies()  # the log's next request is refused
+            expect(page.get_by_label("Token")).to_be_visible()
+            page.wait_for_load_state()
+            page.get_by_label("Token").fill(show.served.token)
+            page.get_by_role("button", name="Log in").click()
+            expect(page.get_by_role("textbox", name="ranks")).to_have_value("1")
+            assert page.url == link

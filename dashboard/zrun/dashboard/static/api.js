@@ -12,7 +12,7 @@ export async function get(path, { signal } = {}) {
     if (cache.has(path)) return { value: cache.get(path), old: true };
     return { away: true, error: "The coordinator is not responding.", hint: "Run `zrun status` to read the last known state." };
   }
-  if (response.status === 401) location.replace("/login");
+  if (response.status === 401) location.replace(`/login${location.hash}`);
   const value = await response.json().catch(() => null);
   if (!response.ok) return { error: value?.error ?? `The coordinator answered ${response.status}.`, hint: value?.hint ?? "" };
   cache.delete(path);
@@ -25,7 +25,7 @@ export async function get(path, { signal } = {}) {
 export async function post(path, body = {}) {
   try {
     const response = await fetch(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
-    if (response.status === 401) location.replace("/login");
+    if (response.status === 401) location.replace(`/login${location.hash}`);
     const value = await response.json().catch(() => null);
     return response.ok ? { value } : { error: value?.error ?? `The coordinator answered ${response.status}.`, hint: value?.hint ?? "" };
   } catch {

@@ -2,6 +2,7 @@
 
 const errorText = document.getElementById("said");
 const job = new URLSearchParams(location.search).get("job");
+let destination = job ? `/#/${encodeURIComponent(job)}` : "/";
 
 async function logIn(token) {
   errorText.textContent = "";
@@ -17,13 +18,17 @@ async function logIn(token) {
     return;
   }
   if (response.ok) {
-    location.replace(job ? `/#/${encodeURIComponent(job)}` : "/");
+    location.replace(destination);
   } else {
     errorText.textContent = response.status === 401 ? "Invalid token." : `Refused (${response.status}).`;
   }
 }
 
 function logInFromUrl() {
+  if (location.hash.startsWith("#/")) { // the page that was opened without a session
+    destination = `/${location.hash}`;
+    return;
+  }
   const given = new URLSearchParams(location.hash.slice(1)).get("token");
   if (!given) return;
   history.replaceState(null, "", "/login"); // out of the address bar and the history

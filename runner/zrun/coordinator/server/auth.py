@@ -15,7 +15,7 @@ from typing import Final
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import cookie_parser
-from starlette.responses import HTMLResponse, JSONResponse, Response
+from starlette.responses import JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zrun.coordinator.server.rate_limit import AuthRateLimiter
@@ -40,9 +40,6 @@ STILL_AUTHORIZED: Final = "zrun.still_known"
 """The key, in ASGI's scope, of a function that tells whether the credential is still valid. Streams must call it."""
 GRANT: Final = "zrun.grant"
 """The key, in ASGI's scope, of the request's Grant. Open paths, join tokens and node credentials have none."""
-_TO_LOGIN: Final = (
-    "<!doctype html><meta http-equiv=refresh content='0;url=/login'><title>zrun</title><a href='/login'>Log in</a>"
-)
 
 
 class AuthMiddleware:
@@ -129,8 +126,8 @@ class AuthMiddleware:
             if wait_s:
                 return rate_limit_response(wait_s)
         elif scope.get("method") == "GET" and "text/html" in headers.get("accept", ""):
-            # A browser has opened a page, so lead its user to the login form.
-            return HTMLResponse(_TO_LOGIN, 401, {"www-authenticate": "Bearer"})
+            # A browser has opened a page, so lead its user to the login form. A redirect keeps the URL's fragment.
+            return RedirectResponse("/login", 303)
         hint = "send Authorization: Bearer TOKEN (see the file `token` in the run directory)"
         return JSONResponse({"error": "a token is needed", "hint": hint}, 401, {"www-authenticate": "Bearer"})
 
