@@ -161,6 +161,8 @@ def test_strange_input_is_refused_and_never_breaks_anything(site: Site) -> None:
         "/api/jobs/toy/incidents/x",
         "/api/jobs/toy/incidents/99999999999999999999",
         "/api/jobs/toy/logs?rank=x",
+        "/api/jobs/toy/logs?rank=5-1",
+        "/api/jobs/toy/logs?rank=0-999999,0-999999",
         "/api/jobs/toy/logs?rank=../0",
         "/api/jobs/toy/logs?attempt=%00",
         "/api/jobs/toy/logs?stream=/etc/passwd",

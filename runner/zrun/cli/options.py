@@ -1,6 +1,5 @@
-"""Shared click options, and parsers for durations, times and number lists."""
+"""Shared click options, and parsers for durations and times."""
 
-import re
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -84,15 +83,3 @@ def parse_since(text: str, now: datetime) -> str:
     if moment.tzinfo is None:
         moment = moment.astimezone()
     return format_timestamp(moment)
-
-
-def parse_numbers(text: str, what: str) -> list[int]:
-    """`0,2,4-6` -> [0, 2, 4, 5, 6]. Raises UsageError."""
-    numbers: list[int] = []
-    for part in text.split(","):
-        match = re.fullmatch(r"\s*(\d{1,6})(?:-(\d{1,6}))?\s*", part)
-        span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else ()
-        if not span:  # includes reversed ranges such as 5-1
-            raise UsageError(f"{text!r} is not a list of {what}s", "for example 0,2 or 0-7")
-        numbers.extend(span)
-    return numbers

@@ -26,6 +26,7 @@ from zrun.client import lookup
 from zrun.coordinator.jobs import logs as coordinator_logs
 from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.number_lists import parse_numbers
 from zrun.formats import line_blocks
 from zrun.formats.logs import files, merge
 from zrun.formats.logs.follow import FileFollower
@@ -261,7 +262,7 @@ def test_times_that_people_type_are_understood() -> None:
     assert options.parse_since("90m", now) == "2026-01-02T10:30:00.000Z"
     assert options.parse_since("2026-01-02T11:00:00+02:00", now) == "2026-01-02T09:00:00.000Z"
     assert options.parse_duration("1h30m") == 5400.0
-    assert options.parse_numbers("0,4-6", "rank") == [0, 4, 5, 6]
+    assert parse_numbers("0,4-6", "rank") == [0, 4, 5, 6]
     for nonsense in ("10", "1x", "", "m"):
         with pytest.raises(UsageError):
             options.parse_duration(nonsense)

@@ -2,6 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
+import { sentence } from "./prose.js";
 import { now, over, route, jobHistory } from "./store.js";
 import { clock, colourSpans, number } from "./format.js";
 
@@ -10,8 +11,11 @@ const MAX_LINES = 3000;
 const EVERY_MS = 1000;
 const LEVELS = [["", "all lines"], ["warning", "warnings and errors"], ["error", "errors"]];
 
+/** The typed ranks as `zrun logs --rank` takes them. The page itself writes ranges with a dash, and typing may be under way. */
+const rankList = (typed) => typed.replaceAll("–", "-").replace(/(\d)\s+(?=\d)/g, "$1,").replace(/\s/g, "").replace(/[,-]$/, "");
+
 function logsPath(job, filter, place) {
-  const wanted = { tail: filter.tail ?? TAIL, from_start: filter.start || "", rank: filter.rank.replace(/\s/g, ""), attempt: filter.attempt, level: filter.level, grep: filter.grep, first_error: filter.first || "", follow: filter.first ? "" : true, ...place };
+  const wanted = { tail: filter.tail ?? TAIL, from_start: filter.start || "", rank: rankList(filter.rank), attempt: filter.attempt, level: filter.level, grep: filter.grep, first_error: filter.first || "", follow: filter.first ? "" : true, ...place };
   const query = new URLSearchParams(Object.entries(wanted).filter(([, value]) => value !== "" && value !== undefined));
   return jobPath(job, `/logs?${query}`);
 }
@@ -114,7 +118,7 @@ export function LogView() {
     if (atEnd !== follow) setFollow(atEnd);
   };
   return html`<section class="card log" aria-labelledby="log"><h2 id="log" class="hidden">Log</h2><form class="filters" onSubmit=${(event) => event.preventDefault()}>
-      <label>ranks <input name="rank" inputmode="numeric" placeholder="all" pattern="[0-9, ]*" size="6" value=${filter.rank} onInput=${change("rank")} /></label>
+      <label>ranks <input name="rank" placeholder="all" title="For example 0,2 or 0-7" size="6" value=${filter.rank} onInput=${change("rank")} /></label>
       <label>attempt <select value=${filter.attempt} onChange=${change("attempt")}><option value="">newest</option>
         ${[...jobHistory.value.attempts].reverse().map((one) => html`<option value=${one.attempt}>${one.attempt}</option>`)}</select></label>
       <label>show <select value=${filter.level} onChange=${change("level")}>${LEVELS.map(([value, name]) => html`<option value=${value}>${name}</option>`)}</select></label>
@@ -122,7 +126,7 @@ export function LogView() {
       <button type="button" aria-pressed=${Boolean(filter.start && !filter.first)} onClick=${() => showEnd(!filter.start || filter.first)}>From the start</button>
       <button type="button" aria-pressed=${filter.first} onClick=${() => setFilter({ ...filter, first: !filter.first })}>First error</button>
       <button type="button" aria-pressed=${follow && !filter.first && !isBehind} disabled=${over.value || filter.first} onClick=${() => (isBehind ? showEnd(false) : setFollow(!follow))}>Follow</button></form>
-    ${error && html`<p class="error" role="alert">${error} ${hint}</p>`}
+    ${error && html`<p class="error" role="alert">${sentence(error)} ${sentence(hint)}</p>`}
     ${!filter.start && unread}
     ${lines === null ? html`<p class="ghost tall" aria-busy="true"></p>` : html`<div class="lines-head" aria-hidden="true"><time>time</time><span class="from">rank</span><span class="at">step</span><span>line</span></div>
       <ol class="lines" ref=${box} onScroll=${onScroll} tabindex="0" aria-label="Log lines">
@@ -132,7 +136,7 @@ export function LogView() {
 }
 
 function fullLogCommand(job, { attempt, rank }) {
-  const options = [["--attempt", attempt], ["--rank", rank.replace(/\s/g, "")]].filter(([, value]) => value);
+  const options = [["--attempt", attempt], ["--rank", rankList(rank)]].filter(([, value]) => value);
   return ["zrun logs", job, ...options.flat(), "--tail 0"].join(" ");
 }
 

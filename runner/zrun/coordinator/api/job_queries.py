@@ -34,6 +34,7 @@ from zrun.coordinator.server.hidden_secrets import is_for_viewer
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_timestamp
+from zrun.core.strings.number_lists import parse_numbers
 from zrun.core.strings.text import escape_surrogates
 from zrun.decisions.views.job_list import MAX_FILTER_LENGTH
 from zrun.decisions.views.schema import JobDescription
@@ -186,7 +187,7 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
     async def read_logs(
         record: JobRecord = requested_job,
         attempt: Attempt = None,
-        rank: Annotated[str | None, Query(pattern=r"^\d{1,6}(,\d{1,6})*$", max_length=8000)] = None,
+        rank: Annotated[str | None, Query(max_length=8000)] = None,
         stream: Literal["stdout", "stderr"] | None = None,
         tail: Tail = 200,
         grep: Annotated[str | None, Query(max_length=200)] = None,
@@ -209,7 +210,7 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
         attempts unless `attempt` is set.
         """
         line_filter = Filter(
-            ranks=frozenset(int(number) for number in rank.split(",")) if rank else None,
+            ranks=frozenset(parse_numbers(rank, "rank")) if rank else None,
             node=node,
             level=level,
             earliest_timestamp=_parse_time(since) or "",

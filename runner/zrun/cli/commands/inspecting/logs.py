@@ -8,12 +8,13 @@ from typing import Final
 import click
 
 from zrun.cli.commands.job_command import whole_job_command
-from zrun.cli.options import parse_numbers, parse_since
+from zrun.cli.options import parse_since
 from zrun.cli.output import console
 from zrun.client import slurm_record
 from zrun.client.logs import read_logs
 from zrun.client.lookup import Target
 from zrun.core.errors import UsageError
+from zrun.core.strings.number_lists import parse_numbers
 from zrun.formats.logs import files
 from zrun.formats.logs.files import Line
 from zrun.formats.logs.merge import Filter

@@ -9,13 +9,13 @@ import time
 import click
 
 from zrun.cli.commands.job_command import job_command
-from zrun.cli.options import parse_numbers
 from zrun.cli.output import console
 from zrun.client.http import Client
 from zrun.client.lookup import Target
 from zrun.coordinator.api.responses import IncidentReport, StackCapture, StackGroup
 from zrun.core.errors import NotFoundError, UnreachableError, ZrunError
 from zrun.core.states import FINAL, JobState
+from zrun.core.strings.number_lists import parse_numbers
 from zrun.decisions.views.decoding import decode, last_incident
 from zrun.decisions.views.schema import JobStatus
 

@@ -1,0 +1,18 @@
+"""The Log tab's filters and its following, in a real browser."""
+
+from playwright.sync_api import expect
+from tests.dashboard.stage import write_log
+
+expect.set_options(timeout=60_000)
+
+
+def test_ranks_are_chosen_as_on_the_command_line(show, open_page):
+    for rank in range(3):
+        write_log(show.runs / show.job, 1, rank, [("info", f"of rank {rank}")])
+    page = open_page(show, f"#/{show.job}/log")
+    messages, ranks = page.locator(".lines .msg"), page.get_by_role("textbox", name="ranks")
+    for typed, shown in (("0-1", (0, 1)), ("2,", (2,)), ("0 2", (0, 2)), ("1\N{EN DASH}2", (1, 2))):
+        ranks.fill(typed)
+        expect(messages).to_have_text([f"of rank {rank}" for rank in shown])
+    ranks.fill("x")
+    expect(page.get_by_role("alert")).to_have_text("'x' is not a list of ranks. For example 0,2 or 0-7.")
