@@ -16,3 +16,19 @@ def test_ranks_are_chosen_as_on_the_command_line(show, open_page):
         expect(messages).to_have_text([f"of rank {rank}" for rank in shown])
     ranks.fill("x")
     expect(page.get_by_role("alert")).to_have_text("'x' is not a list of ranks. For example 0,2 or 0-7.")
+
+
+def test_following_reaches_the_end_of_lines_that_wrap(show, open_page):
+    def write(batch):
+        write_log(show.runs / show.job, 1, 3, [("info", f"{'word ' * 150}{batch}/{n}.") for n in range(60)])
+
+    write(0)
+    page = open_page(show, f"#/{show.job}/log?rank=3")
+    last = page.locator(".lines .msg").last
+    for batch in range(3):
+        expect(last).to_contain_text(f"{batch}/59.")
+        page.evaluate("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+        assert page.locator(".lines").evaluate("(box) => box.scrollHeight - box.scrollTop - box.clientHeight") < 2
+        expect(page.get_by_role("button", name="Follow")).to_have_attribute("aria-pressed", "true")
+        if batch < 2:
+            write(batch + 1)
