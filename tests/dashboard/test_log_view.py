@@ -32,3 +32,27 @@ def test_following_reaches_the_end_of_lines_that_wrap(show, open_page):
         expect(page.get_by_role("button", name="Follow")).to_have_attribute("aria-pressed", "true")
         if batch < 2:
             write(batch + 1)
+
+
+def test_the_filters_outlast_a_reload_and_another_tab_and_are_in_the_command(show, open_page):
+    write_log(show.runs / show.job, 1, 5, [("info", "a & b"), ("error", "a & b failed"), ("error", "c failed")])
+    page = open_page(show, f"#/{show.job}/log")
+    page.get_by_role("textbox", name="ranks").fill("4-5")
+    page.get_by_role("combobox", name="attempt").select_option("1")
+    page.get_by_role("combobox", name="show").select_option("error")
+    page.get_by_role("searchbox").press_sequentially("a & b")
+    page.get_by_role("button", name="From the start").click()
+
+    def visit_overview():
+        page.get_by_role("link", name="Overview").click()
+        expect(page.locator(".goodput")).to_be_visible()
+        page.get_by_role("link", name="Log", exact=True).click()
+
+    for come_back in (page.reload, visit_overview):
+        come_back()
+        expect(page.locator(".lines .msg")).to_have_text(["a & b failed"])
+        expect(page.get_by_role("searchbox")).to_have_value("a & b")
+        expect(page.get_by_role("button", name="From the start")).to_have_attribute("aria-pressed", "true")
+        expect(page.locator(".log")).to_contain_text(
+            f"1 line. Full log: zrun logs {show.job} --attempt 1 --rank 4-5 --tail 0"
+        )

@@ -2,6 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
+import { rankList, useFilter } from "./log-filter.js";
 import { sentence } from "./prose.js";
 import { now, over, route, jobHistory } from "./store.js";
 import { clock, colourSpans, number } from "./format.js";
@@ -10,9 +11,6 @@ const TAIL = 400;
 const MAX_LINES = 3000;
 const EVERY_MS = 1000;
 const LEVELS = [["", "all lines"], ["warning", "warnings and errors"], ["error", "errors"]];
-
-/** The typed ranks as `zrun logs --rank` takes them. The page itself writes ranges with a dash, and typing may be under way. */
-const rankList = (typed) => typed.replaceAll("–", "-").replace(/(\d)\s+(?=\d)/g, "$1,").replace(/\s/g, "").replace(/[,-]$/, "");
 
 function logsPath(job, filter, place) {
   const wanted = { tail: filter.tail ?? TAIL, from_start: filter.start || "", rank: rankList(filter.rank), attempt: filter.attempt, level: filter.level, grep: filter.grep, first_error: filter.first || "", follow: filter.first ? "" : true, ...place };
@@ -80,9 +78,9 @@ function useLines(job, filter, follow) {
 }
 
 export function LogView() {
-  const { job, query } = route.value;
-  const [filter, setFilter] = useState({ rank: query.get("rank") ?? "", attempt: query.get("attempt") ?? "", level: "", grep: "", first: query.has("first") });
-  const [follow, setFollow] = useState(true);
+  const { job } = route.value;
+  const [filter, setFilter] = useFilter();
+  const [follow, setFollow] = useState(!filter.start);
   const { lines, error, hint, hasMore, stoppedEarly, trimmed, busy, readOn } = useLines(job, filter, follow && !filter.first);
   const box = useRef();
   const fromEnd = useRef(null); // where the view was before older lines were added above it
