@@ -1,12 +1,12 @@
 // The incident page: root cause, reasoning, decisions and evidence.
 
 import { get, jobPath } from "./api.js";
-import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
+import { html, useEffect, useState } from "./html.js";
 import { CostCard } from "./incident-cost.js";
 import { Cost } from "./incident-list.js";
-import { Groups } from "./stacks.js";
+import { Evidence, LogLink } from "./incident-evidence.js";
 import { address, now, route, jobHistory } from "./store.js";
-import { withoutHeadline, clock, count, moment, describeIncident, plain, ranks, size } from "./format.js";
+import { withoutHeadline, clock, moment, describeIncident, plain, ranks, size } from "./format.js";
 
 export function IncidentPage() {
   const { job } = now.value;
@@ -25,7 +25,7 @@ export function IncidentPage() {
   const kind = incident.class === "poison" ? "bad data" : incident.class;
   return html`<article class="incident">
     <header class=${`card cause ${incident.suspicion ? "warn" : incident.open ? "bad" : "past"}`}>
-      <p class="dim">Incident ${incident.id} of ${jobHistory.value.incidents_total} · ${hasPaths ? "disagreement" : kind}${incident.suspicion ? ", suspected" : ""} · attempt ${incident.attempt} · ${moment(incident.at)}</p>
+      <p class="dim">Incident ${incident.id} of ${jobHistory.value.incidents_total} · ${hasPaths ? "disagreement" : kind}${incident.suspicion ? ", suspected" : ""} · attempt ${incident.attempt} · ${moment(incident.at)} · <${LogLink} attempt=${incident.attempt} ranks=${incident.ranks} /></p>
       <h2>${what}</h2>
       ${where && html`<p class="where">${where}</p>`}
       ${hasPaths && html`<${Paths} paths=${incident.paths} />`}
@@ -98,39 +98,4 @@ function Decisions({ incident, events }) {
   return html`${decided && html`<p class="then">${decided}</p>`}
     <ol>${short.slice(0, 30).map(([at, what, why]) => html`<li><time>${clock(at)}</time><b>${what}</b> ${why}</li>`)}</ol>
     ${end && html`<p><b>Outcome</b> ${end}</p>`}`;
-}
-
-/** Groups identical texts, ignoring numbers such as process ids. */
-function groupByText(failures, textOf) {
-  const groups = new Map();
-  for (const failure of failures) {
-    const text = textOf(failure);
-    if (!text || failure.rank < 0) continue;
-    const key = text.replace(/0x[0-9a-f]+|\d+/gi, "#");
-    if (!groups.has(key)) groups.set(key, { ranks: [], text });
-    groups.get(key).ranks.push(failure.rank);
-  }
-  return [...groups.values()];
-}
-
-/** A text box scrolled to its end. */
-function TextTail({ text }) {
-  const box = useRef();
-  useLayoutEffect(() => { box.current.scrollTop = box.current.scrollHeight; }, [text]);
-  return html`<pre tabindex="0" ref=${box}>${plain(text.trimEnd())}</pre>`;
-}
-
-/** Shows the root cause before secondary failures. */
-function Evidence({ incident }) {
-  const failures = incident.failures ?? [];
-  const caused = (group) => incident.paths?.length > 0 || incident.ranks.length === 0 || group.ranks.some((rank) => incident.ranks.includes(rank));
-  const tracebacks = groupByText(failures, (f) => f.traceback);
-  const lines = groupByText(failures, (f) => (f.last_lines ?? []).join("\n"));
-  const stacks = (incident.stack_groups ?? []).filter((group) => !tracebacks.some(({ text }) => text.trim() === group.stack.trim())); // skip stacks that repeat a traceback
-  const part = (title, groups) => groups.length > 0 && html`<section class="card"><h2>${title}</h2>${groups.sort((a, b) => caused(b) - caused(a)).map((group) => html`
-    <h3>${ranks(group.ranks)}${!caused(group) && html`<span> · secondary failure</span>`}</h3><${TextTail} text=${group.text} />`)}</section>`;
-  return html`${incident.roll_call && html`<section class="card"><h2>Roll call</h2><pre class="rows" tabindex="0">${plain(incident.roll_call.trimEnd())}</pre></section>`}
-    ${part("Tracebacks", tracebacks)}
-    ${stacks.length > 0 && html`<section class="card stacks"><header><h2>Stacks at that moment</h2><span class="dim">${count(stacks.length, "different stack")}</span></header><${Groups} groups=${stacks} /></section>`}
-    ${part("Last log lines", lines)}`;
 }
