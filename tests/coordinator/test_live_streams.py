@@ -35,7 +35,7 @@ class Reader:
         *whole, self._text = (self._text + message.get("body", b"").decode()).split("\n\n")
         for event in whole:
             told = dict(line.split(": ", 1) for line in event.splitlines() if not line.startswith(":"))
-            if "data" in told:
+            if "data" in told and told["event"] != "beat":
                 self.heard.append((told["event"], json.loads(told["data"])["job"]))
         self.came.set()
 
@@ -140,5 +140,14 @@ def test_the_first_job_is_pushed_to_an_empty_dashboard(site: Site) -> None:
             hand_in(site, "new-0002")
             await page.until(lambda: page.heard)
             assert page.heard[0] == ("line", "new-0002")
+
+    asyncio.run(scene())
+
+
+def test_a_watched_job_also_gets_its_row_for_the_list_in_another_tab(site: Site) -> None:
+    async def scene() -> None:
+        async with reading(site, PAGE, "job=toy-0001") as page:
+            site.changes.mark_changed("toy-0001")
+            await page.until(lambda: {("now", "toy-0001"), ("line", "toy-0001")} <= set(page.heard))
 
     asyncio.run(scene())

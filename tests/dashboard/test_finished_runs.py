@@ -142,6 +142,7 @@ def test_a_live_run_is_forwarded_and_appears_interrupted_without_its_coordinator
 def test_the_printed_url_opens_the_job_with_its_incident_and_settings(site, open_page):
     page = open_page(site)
     expect(page.get_by_role("row", name=re.compile("golden .*PREEMPTED.* [KM]iB "))).to_be_visible()
+    expect(page.locator(".link")).to_have_text("read-only")
     page.goto(site.url)
     expect(page.locator(".state.large")).to_have_text("STOPPED")
     expect(page.locator(".link")).to_have_text("read-only")

@@ -2,10 +2,13 @@
 // The tab with the leader lock reads the stream and broadcasts it. Each tab announces its job with another lock.
 
 import { get } from "./api.js";
+import { lastHeard, noteHeard, noteLost } from "./link.js";
 
 const LEADER_LOCK = "zrun-reads-the-stream";
 const WATCH_LOCK = "zrun-sees-";
 const RECONNECT_MS = 2000;
+const REVIEW_MS = 30_000;
+const MAX_JOBS = 20; // in one stream
 const channel = "BroadcastChannel" in window ? new BroadcastChannel("zrun") : null;
 const shared = Boolean(navigator.locks && channel); // locks need HTTPS or localhost
 
@@ -16,23 +19,23 @@ let isLeader = false;
 let alone = false;
 let source = null;
 let openQuery = null;
-let live = "connecting";
 
-/** `callback(event, data)`: story, now, line; and link with "live" or "lost". */
+/** `callback(event, data)`: story, now, line; and "unwatched" at each beat if the stream has no room for this tab's job. */
 export function connect(callback) {
   onEvent = callback;
   if (!shared) {
     document.addEventListener("visibilitychange", () => (document.hidden ? close() : open([watchedJob])));
+    setInterval(() => document.hidden || review(() => open([watchedJob])), REVIEW_MS);
     return;
   }
   channel.onmessage = ({ data }) => {
     if (data.event !== "look") receive(data);
-    else if (isLeader) lead();
+    else if (isLeader) lead({ anew: true }); // that tab may have missed events, and a new stream repeats them
   };
   navigator.locks.request(LEADER_LOCK, () => {
     isLeader = true;
     lead();
-    setInterval(lead, 30_000); // closing a tab releases its lock without an event
+    setInterval(() => review(lead), REVIEW_MS); // closing a tab releases its lock without an event
     return new Promise(() => {});
   });
 }
@@ -53,43 +56,45 @@ export function subscribe(job) {
   });
 }
 
-async function lead() {
+/** A connection can die without an error, as when a laptop sleeps. */
+function review(reopen) {
+  if (Date.now() - lastHeard() >= REVIEW_MS) close();
+  reopen();
+}
+
+async function lead({ anew = false } = {}) {
   const { held } = await navigator.locks.query();
   const seen = held.filter((lock) => lock.name.startsWith(WATCH_LOCK)).map((lock) => lock.name.slice(WATCH_LOCK.length));
   alone = seen.length === 1; // each tab holds one
+  if (anew) close();
   open(seen);
-  broadcast({ event: "link", data: live });
 }
 
 function open(jobs) {
-  const wanted = [...new Set(jobs)].filter(Boolean).sort().slice(0, 20);
+  const wanted = [...new Set(jobs)].filter(Boolean).sort().slice(0, MAX_JOBS);
   const query = wanted.map((job) => `job=${encodeURIComponent(job)}`).join("&");
   if (source && source.readyState !== EventSource.CLOSED && openQuery === query) return;
   close();
   openQuery = query;
   source = new EventSource(`/api/stream/page?${query}`);
-  source.onopen = () => link("live");
+  source.onopen = () => broadcast({ event: "open" });
   source.onerror = () => {
-    link("lost");
+    broadcast({ event: "error" });
     if (source?.readyState === EventSource.CLOSED) setTimeout(reconnect, RECONNECT_MS, wanted);
   };
   for (const event of ["story", "now", "line"]) source.addEventListener(event, ({ data }) => broadcast({ event, data }));
+  source.addEventListener("beat", () => broadcast({ event: "beat", data: wanted }));
 }
 
 /** Reconnects after a rejection. If the session has expired, the request redirects to the login page. */
 async function reconnect(jobs) {
-  await get("/api/jobs?limit=1");
+  await get("/api/jobs?limit=1", { superseded: true });
   if (source?.readyState === EventSource.CLOSED) open(jobs);
 }
 
 function close() {
   source?.close();
   source = null;
-}
-
-function link(state) {
-  live = state;
-  broadcast({ event: "link", data: state });
 }
 
 function broadcast(message) {
@@ -99,6 +104,10 @@ function broadcast(message) {
 
 /** Parses only the events that this tab displays. */
 function receive({ event, data }) {
-  if (event === "link") onEvent(event, data);
-  else if (event === "line" || data.startsWith(`{"job":${JSON.stringify(watchedJob)},`)) onEvent(event, JSON.parse(data));
+  if (event === "error") return noteLost();
+  noteHeard();
+  if (event === "open") return;
+  if (event === "beat") {
+    if (watchedJob && !data.includes(watchedJob)) onEvent("unwatched");
+  } else if (event === "line" || data.startsWith(`{"job":${JSON.stringify(watchedJob)},`)) onEvent(event, JSON.parse(data));
 }

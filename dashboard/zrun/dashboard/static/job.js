@@ -3,9 +3,11 @@
 import { Actions } from "./actions.js";
 import { address, lastAddress } from "./address.js";
 import { Explorer } from "./explorer.js";
+import { asShown } from "./freshness.js";
 import { html, useEffect } from "./html.js";
 import { IncidentPage } from "./incident.js";
 import { currentIncident } from "./incident-list.js";
+import { recoveries } from "./link.js";
 import { LogView } from "./log.js";
 import { State } from "./marks.js";
 import { Nodes } from "./nodes.js";
@@ -17,10 +19,11 @@ import { withoutHeadline, number, plain, share, span } from "./format.js";
 
 const TABS = [["", "Overview"], ["charts", "Charts"], ["log", "Log"], ["stacks", "Stacks"], ["nodes", "Nodes"], ["settings", "Settings"]];
 const VIEWS = { charts: Explorer, settings: Settings, log: LogView, stacks: Stacks, nodes: Nodes, incidents: IncidentPage };
+const LOADED_ONCE = new Set([Settings, Stacks, IncidentPage]); // these load again when the connection is back
 
 export function JobPage() {
   const { job, part } = route.value;
-  const [history, status] = [jobHistory.value, now.value];
+  const [history, status] = [jobHistory.value, now.value && asShown(now.value)];
   useEffect(() => {
     document.title = status ? `${status.state} ${history?.name || job} · zrun` : "zrun";
   }, [status?.state, history?.name]);
@@ -41,7 +44,7 @@ export function JobPage() {
     <${Warnings} history=${history} status=${status} />
     <nav class="tabs" aria-label="Job sections">${TABS.map(([name, title]) => html`
       <a href=${name === "stacks" ? address(job, name) : lastAddress(job, name)} aria-current=${part === name || (part === "incidents" && !name) ? "page" : null}>${title}</a>`)}</nav>
-    <${View} />`;
+    <${View} key=${LOADED_ONCE.has(View) ? recoveries.value : null} />`;
 }
 
 /** When zrun will act on a stall. If that has an incident, the incident describes it. */

@@ -1,6 +1,7 @@
 // All jobs, the newest first, a page at a time, with a filter.
 
 import { setParameters } from "./address.js";
+import { asShown } from "./freshness.js";
 import { html, useEffect, useRef } from "./html.js";
 import { State } from "./marks.js";
 import { address, filter, jobs, listed, listError, listIsPolled, loadJobs, MAX_FILTER_LENGTH, PAGE, total } from "./store.js";
@@ -32,7 +33,7 @@ export function JobList() {
       <thead><tr><th scope="col">job</th><th scope="col">state</th><th scope="col">reason</th><th scope="col">progress</th>
         <th scope="col" class="num wide">last loss</th><th scope="col" class="num wide">duration</th><th scope="col" class="num wide">attempt</th><th scope="col" class="num wide">incidents</th>
         ${measured && html`<th scope="col" class="num wide">disk</th>`}<th scope="col" class="num wide">submitted</th></tr></thead>
-      <tbody>${list.map((job) => html`<${Row} key=${job.job} job=${job} command=${tellApart(job, list)} measured=${measured} />`)}</tbody>
+      <tbody>${list.map((job) => html`<${Row} key=${job.job} job=${asShown(job)} command=${tellApart(job, list)} measured=${measured} />`)}</tbody>
     </table></div>
     ${!list.length && (isAnswered || listError.value) && html`<p class="quiet-line">No ${isAnswered ? "" : "loaded "}job matches the filter.</p>`}
     ${isAnswered && total.value > PAGE && html`<${Pager} from=${listed.value.skip} />`}

@@ -18,10 +18,14 @@ function logsPath(job, filter, place) {
   return jobPath(job, `/logs?${query}`);
 }
 
+/** The request with which the tab opens. */
+export const newestLinesPath = (job) => logsPath(job, { rank: "", attempt: "", level: "", grep: "" }, {});
+
 /**
  * Loads the lines for a filter, then polls for new ones. Loaded lines stay visible if a poll fails.
  * While `hasMore`, `readOn` adds the next page: the older lines, or with `filter.start` the newer ones.
  * `trimmed` says that following has pushed out the oldest lines, so that the next page would leave a gap.
+ * `asOf` is the time of the last read, if the log may have grown since and cannot be read now.
  */
 function useLines(job, filter, follow) {
   const [found, set] = useState({ lines: null });
@@ -32,6 +36,8 @@ function useLines(job, filter, follow) {
     let page;
     let cancelled = false;
     let wait;
+    let readAt;
+    let isComplete = false; // it was last read after the job's end
     const paging = (value) => {
       page = value.next_page;
       return { hasMore: Boolean(page), stoppedEarly: value.stopped_early, readOn };
@@ -51,9 +57,13 @@ function useLines(job, filter, follow) {
     };
     const read = async () => {
       const fresh = cursor === undefined;
-      if (fresh || (live.current && !document.hidden && !(filter.start && page))) {
-        const { value, error, hint, old, away } = await get(logsPath(job, filter, { after: cursor }));
+      const hasEnded = over.peek(); // then its coordinator is about to exit, so read the rest even if paused
+      if (fresh || (((live.current && !document.hidden) || (hasEnded && !isComplete)) && !(filter.start && page))) {
+        const { value, error, hint, old, away } = await get(logsPath(job, filter, { after: cursor }), { superseded: true });
         if (cancelled) return;
+        if (!error) [readAt, isComplete] = [Date.now(), hasEnded];
+        const asOf = error && !isComplete ? readAt : undefined;
+        set((before) => (before.asOf === asOf ? before : { ...before, asOf }));
         if (error) {
           if (fresh || !away) set((before) => ({ ...(fresh ? { lines: [] } : before), error, hint })); // otherwise the connection banner reports it
         } else if (fresh) {
@@ -81,7 +91,7 @@ export function LogView() {
   const { job } = route.value;
   const [filter, setFilter] = useFilter();
   const [follow, setFollow] = useState(!filter.start);
-  const { lines, error, hint, hasMore, stoppedEarly, trimmed, busy, readOn } = useLines(job, filter, follow && !filter.first);
+  const { lines, error, hint, hasMore, stoppedEarly, trimmed, busy, asOf, readOn } = useLines(job, filter, follow && !filter.first);
   const box = useRef();
   const fromEnd = useRef(null); // where the view was before older lines were added above it
   useLayoutEffect(() => {
@@ -130,7 +140,7 @@ export function LogView() {
       <ol class="lines" ref=${box} onScroll=${onScroll} tabindex="0" aria-label="Log lines">
       ${lines.map((line) => html`<${Line} line=${line} />`)}${!lines.length && !error && html`<li class="dim">${filter.first ? "No errors in the log." : `No matching lines${hasMore ? " so far" : ""}.`}</li>`}</ol>`}
     ${filter.start && unread}
-    <p class="dim">${lines?.length ? `${number(lines.length)} ${lines.length === 1 ? "line" : "lines"}${hasMore || trimmed ? `, the ${isBehind ? "first" : "newest"} ones` : ""}. ` : ""}Full log: <code>${fullLogCommand(now.value.job, filter)}</code></p></section>`;
+    <p class="dim">${lines?.length ? `${number(lines.length)} ${lines.length === 1 ? "line" : "lines"}${asOf ? `, as of ${clock(asOf)}; newer ones may be missing` : hasMore || trimmed ? `, the ${isBehind ? "first" : "newest"} ones` : ""}. ` : ""}Full log: <code>${fullLogCommand(now.value.job, filter)}</code></p></section>`;
 }
 
 function fullLogCommand(job, { attempt, rank }) {

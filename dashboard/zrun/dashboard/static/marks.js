@@ -3,8 +3,8 @@
 import { html } from "./html.js";
 
 const TONES = {
-  RUNNING: "run", SUCCEEDED: "good", FAILED: "bad", RECOVERING: "warn", SUSPENDED: "warn", PREEMPTED: "warn", INTERRUPTED: "warn", STOPPING: "calm",
-  PENDING: "calm", SETUP: "calm", STARTING: "calm", STOPPED: "calm",
+  RUNNING: "run", SUCCEEDED: "good", FAILED: "bad", RECOVERING: "warn", SUSPENDED: "warn", PREEMPTED: "warn", INTERRUPTED: "warn", UNKNOWN: "warn",
+  STOPPING: "calm", PENDING: "calm", SETUP: "calm", STARTING: "calm", STOPPED: "calm",
 };
 const SHAPES = {
   run: "M5 3.2v9.6L13 8z", good: "M3 8.4l3.3 3.3L13 5", bad: "M4 4l8 8M12 4l-8 8", warn: "M8 2.6L14 13H2zM8 6.6v2.8",

@@ -20,7 +20,7 @@ from zrun.cli.dashboard.catalog import RunCatalog
 from zrun.client.lookup import Target
 from zrun.coordinator.api import errors
 from zrun.coordinator.api.app import login_router
-from zrun.coordinator.api.dashboard import MAX_WATCHED_JOBS
+from zrun.coordinator.api.dashboard import BEAT, MAX_WATCHED_JOBS
 from zrun.coordinator.archive import ArchivedRun
 from zrun.coordinator.logger import create_logger
 from zrun.coordinator.server.auth import STILL_AUTHORIZED, AuthMiddleware
@@ -122,6 +122,7 @@ def _catalog_router(catalog: RunCatalog, stopping: asyncio.Event) -> APIRouter:
                         last_sent[name, kind] = data
                         yield event(kind, data)
 
+            yield BEAT
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), POLL_S)
 

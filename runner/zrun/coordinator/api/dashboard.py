@@ -2,6 +2,7 @@
 """Routes for the dashboard: an event stream that scales to many ranks, and details on demand."""
 
 import shlex
+import time
 from collections.abc import Callable
 from typing import Annotated, Final, cast
 
@@ -23,6 +24,15 @@ from zrun.core.strings.text import escape_surrogates
 from zrun.decisions.views.dashboard import group_rank_exits
 
 MAX_WATCHED_JOBS: Final = 20
+BEAT: Final = event("beat", "{}")
+"""Lets a page tell a quiet server from a frozen one. A browser hides the keepalive comments from scripts."""
+BEAT_S: Final = 2.0
+_LATELY_S: Final = 60.0
+
+
+def _may_have_changed_lately(record: JobRecord, now: float) -> bool:
+    """Return whether a client may have missed a change of the job while it was opening its stream."""
+    return record.state.ended_at is None or now - record.state.ended_at < _LATELY_S
 
 
 def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
@@ -30,18 +40,32 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     feed = DashboardFeed(cluster)
     cluster.on_forgotten.append(feed.forget)
 
-    async def events(watched: set[str], allowed: Callable[[], bool], *, is_past_first_batch: bool) -> Events:
-        """Yield the details of the `watched` jobs, and a summary of any other job that changes.
+    async def events(watched: set[str], allowed: Callable[[], bool]) -> Events:
+        """Yield the details of the `watched` jobs, the summary of each job that changes, and a regular beat.
 
-        The first batch from `changes` lists every job, changed or not, so summaries are sent only after it.
+        A watched job gets its summary too, since a browser's tabs share one stream, and another may show the list.
         `allowed` tells whether the client's credential is still valid.
         """
+        versions: dict[str, int] = {}  # of the unfinished jobs that have been sent
         sent_history_versions: dict[str, int] = {}
-        async for changed in changes.changed(allowed=allowed):
-            for version, name in changed:
+        sent_since_beat: set[str] = set()
+        beat_at = time.monotonic()
+        is_first_batch = True
+        async for changed in changes.changed(allowed=allowed, idle_s=BEAT_S):
+            due = {name: version for version, name in changed}
+            is_beat_due = time.monotonic() - beat_at >= BEAT_S
+            if is_beat_due:
+                # Nothing marks a job as changed while its nodes are silent, but its view still changes with time.
+                due = {name: versions[name] for name in versions.keys() - sent_since_beat} | due
+
+            for name, version in due.items():
+                versions.pop(name, None)
                 record = cluster.jobs.get(name)
                 if record is None:
                     continue  # the coordinator has forgotten the job while this loop was sending
+                if not record.state.has_ended and record.state.attempts:
+                    versions[name] = version
+                sent_since_beat.add(name)
                 if name in watched:
                     # The history is sent only if it has changed, and the live data every time.
                     history_version, history = feed.history_json(record)
@@ -49,9 +73,15 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
                         sent_history_versions[name] = history_version
                         yield event("story", history)
                     yield event("now", feed.live_json(record, version))
-                elif is_past_first_batch:
+                # The first batch lists every job, changed or not.
+                if not is_first_batch or _may_have_changed_lately(record, cluster.clock.now()):
                     yield event("line", to_json(record.summary()))
-            is_past_first_batch = True
+            is_first_batch = False
+
+            if is_beat_due:
+                beat_at = time.monotonic()
+                sent_since_beat.clear()
+                yield BEAT
 
     @router.get("/api/stream/page", response_class=EventStream)
     async def stream(
@@ -60,15 +90,12 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     ) -> EventStream:
         """Stream dashboard updates, at most twice a second.
 
-        Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. Other
-        jobs get `line` (JobSummary) events when they change.
+        Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. All
+        jobs get `line` (JobSummary) events when they change. An empty `beat` event comes every few seconds.
         """
         for name in job or ():
             cluster.find(name)  # restores an evicted job
-        is_past_first_batch = not cluster.jobs  # with no jobs there is no initial batch to skip
-        return EventStream(
-            events(set(job or ()), request.scope[STILL_AUTHORIZED], is_past_first_batch=is_past_first_batch)
-        )
+        return EventStream(events(set(job or ()), request.scope[STILL_AUTHORIZED]))
 
     requested_job = job_finder(cluster)
 

@@ -5,6 +5,7 @@ A slow reader may miss intermediate states, but always gets the latest.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from typing import Final
 
 EVERY_S: Final = 0.5
@@ -47,11 +48,12 @@ class ChangeFeed:
             reader.set()
 
     async def changed(
-        self, after: int = 0, allowed: Callable[[], bool] = lambda: True
+        self, after: int = 0, allowed: Callable[[], bool] = lambda: True, idle_s: float | None = None
     ) -> AsyncIterator[list[tuple[int, str]]]:
         """Yield batches of (version, job) for the jobs that have changed since the version `after`.
 
-        `allowed` tells whether the client's credential is still valid. It is asked before each batch.
+        `allowed` tells whether the client's credential is still valid. It is asked before each batch. With `idle_s`,
+        a batch comes at once and after each wait of that length, even if it is empty.
         """
         if after > self._newest_version:
             after = 0  # a version from before the coordinator restarted
@@ -63,13 +65,15 @@ class ChangeFeed:
             while not self._is_closed and interruptions_at_start == self._interruptions:
                 wake.clear()
                 batch = sorted((version, job) for job, version in self._version_by_job.items() if version > after)
-                if batch and not allowed():
-                    return
-                if batch:
-                    after = batch[-1][0]
+                if batch or idle_s is not None:
+                    if not allowed():
+                        return
+                    after = batch[-1][0] if batch else after
                     yield batch
 
-                await wake.wait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(idle_s):
+                        await wake.wait()
                 if not self._is_closed:
                     await asyncio.sleep(EVERY_S)
         finally:

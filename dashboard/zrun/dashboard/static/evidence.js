@@ -1,0 +1,34 @@
+// A single job's coordinator exits a few seconds after the job. This fetches what the user will want to read by then.
+
+import { get, jobPath } from "./api.js";
+import { computed, effect } from "./html.js";
+import { newestLinesPath } from "./log.js";
+import { jobHistory, now, over } from "./store.js";
+
+const JUST_ENDED_S = 30;
+const MAX_INCIDENTS = 10;
+
+/** Puts the responses in the cache, the most useful first. The paths must be those that the views ask for. */
+function fetchEvidence({ job, attempt }, { incidents }) {
+  const [last, ...earlier] = incidents.slice(-MAX_INCIDENTS).reverse();
+  const incidentPath = ({ id }) => jobPath(job, `/incidents/${id}`);
+  const paths = [
+    last && incidentPath(last),
+    newestLinesPath(job),
+    last && jobPath(job, "/events?tail=2000"),
+    attempt && jobPath(job, `/attempts/${attempt}`),
+    ...earlier.map(incidentPath),
+    ...["/settings", "/nodes", "/stacks?or_none=true"].map((rest) => jobPath(job, rest)),
+  ];
+  for (const path of paths.filter(Boolean)) get(path);
+}
+
+export function keepEvidence() {
+  const justEnded = computed(() => {
+    const status = now.value;
+    return over.value && jobHistory.value && !status.read_only && status.now_s - status.ended_at_s < JUST_ENDED_S ? status.job : "";
+  });
+  effect(() => {
+    if (justEnded.value) fetchEvidence(now.peek(), jobHistory.peek());
+  });
+}

@@ -1,0 +1,37 @@
+// Says whether the page is up to date, and otherwise how old it is.
+
+import { outdated } from "./api.js";
+import { html } from "./html.js";
+import { lastHeard, link, tick } from "./link.js";
+import { FINAL, listIsPolled, now, over, route } from "./store.js";
+import { clock, span } from "./format.js";
+
+const LINKS = { connecting: "connecting", live: "live", lost: "not connected" };
+
+const isReadOnly = () => listIsPolled.value || now.value?.read_only;
+const withAge = (at) => `${clock(at)} (${span(Math.max(1, (tick.value - at) / 1000))} ago)`;
+
+/** A job's row or live data for display. Without contact, an unfinished job is UNKNOWN, as in `zrun status`. */
+export function asShown(job) {
+  if (FINAL.has(job.state) || job.state === "UNKNOWN" || link.value !== "lost") return job;
+  return { ...job, state: "UNKNOWN", steps_per_s: null, reason: [`${job.state} at ${clock(lastHeard())}`, job.reason].filter(Boolean).join(": ") };
+}
+
+export function LinkState() {
+  const hasEnded = link.value === "lost" && over.value;
+  const text = hasEnded ? "ended" : link.value === "live" && isReadOnly() ? "read-only" : LINKS[link.value];
+  return html`<span class=${`link ${hasEnded ? "ended" : link.value}`} role="status">${text}</span>`;
+}
+
+export function ConnectionBanner() {
+  const { job } = route.value;
+  const loadedAt = Math.min(...outdated.value.values());
+  const olderPart = loadedAt < Infinity && ` Part of this page dates from ${withAge(loadedAt)}, and could not be refreshed.`;
+  if (link.value !== "lost") return olderPart && html`<p class="band warn">${olderPart}</p>`;
+  if (over.value && !isReadOnly()) {
+    return html`<p class=${`band ${olderPart ? "warn" : "calm"}`}>This is the final state, as of ${clock(lastHeard())}. The coordinator no longer responds; <code>zrun dashboard ${job}</code> opens the job again.${olderPart}</p>`;
+  }
+  const advice = isReadOnly() ? html`Check that <code>zrun dashboard</code> is still running.`
+    : html`Training does not depend on the coordinator; the dashboard reconnects automatically. <code>${job ? `zrun status ${job}` : "zrun ls"}</code> may know more.`;
+  return html`<p class="band warn">No updates since ${withAge(lastHeard())}. ${advice}${olderPart}</p>`;
+}
