@@ -171,3 +171,19 @@ def test_a_quiet_coordinator_stays_live(show, open_page):
     before = page.evaluate(heard)
     eventually(lambda: page.evaluate(heard) > before + 3000)  # by when the stop has caused its last event
     expect(page.locator(".link")).to_have_text("live")
+
+
+@pytest.mark.long
+def test_a_job_whose_agent_is_dead_is_unknown_and_its_counter_runs_on(show, open_page, tmp_path):
+    listing = open_page(show, "#/")
+    page = open_page(show, f"#/{JOB}", beside=listing)
+    expect(page.locator(".steps")).to_contain_text("to go")
+    show.nodes[0].stop()
+    for place in (listing.locator("tbody tr"), page.locator(".head")):
+        expect(place.locator(".state")).to_have_text("UNKNOWN")
+        expect(place).to_contain_text("no contact with n0")
+        counter = place.get_by_text("no progress for")
+        expect(counter).not_to_have_text(counter.inner_text())
+    expect(page.locator(".link")).to_have_text("live")
+    page.screenshot(path=tmp_path / "job.png")
+    listing.screenshot(path=tmp_path / "list.png")

@@ -31,6 +31,7 @@ from zrun.core.release import without_stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.decisions.views.decoding import StatusView, decode_status
+from zrun.decisions.views.no_contact import show_no_contact
 from zrun.migrations.wording import add_reason_code
 
 if TYPE_CHECKING:
@@ -218,8 +219,8 @@ class Target:
 
 def as_shown(status: StatusView) -> StatusView:
     """Return a status for display. An interrupted job has no processes left, whatever its last status lists."""
-    shown = status.copy()
-    shown["state"] = status["condition"] or status["state"]
+    shown = show_no_contact(status)
+    shown["state"] = status["condition"] or shown["state"]
     if status["condition"] == INTERRUPTED:
         shown["nodes"] = []
         shown["attempts"] = [

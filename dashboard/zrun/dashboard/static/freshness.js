@@ -13,8 +13,14 @@ const withAge = (at) => `${clock(at)} (${span(Math.max(1, (tick.value - at) / 10
 
 /** A job's row or live data for display. Without contact, an unfinished job is UNKNOWN, as in `zrun status`. */
 export function asShown(job) {
-  if (FINAL.has(job.state) || job.state === "UNKNOWN" || link.value !== "lost") return job;
-  return { ...job, state: "UNKNOWN", steps_per_s: null, reason: [`${job.state} at ${clock(lastHeard())}`, job.reason].filter(Boolean).join(": ") };
+  const silent = job.state === "RUNNING" && job.no_contact;
+  if (FINAL.has(job.state) || job.state === "UNKNOWN" || (link.value !== "lost" && !silent)) return job;
+  const unknown = { ...job, state: "UNKNOWN", steps_per_s: null };
+  if (link.value === "lost") return { ...unknown, reason: [`${job.state} at ${clock(lastHeard())}`, job.reason].filter(Boolean).join(": ") };
+  if (silent.lease_expired) return unknown; // its reason says so
+  const others = silent.nodes_total - silent.nodes.length;
+  const who = `${silent.nodes.join(", ")}${others ? ` and ${others} more` : ""}`;
+  return { ...unknown, reason: `no contact with ${who}${silent.for_s === null ? "" : ` for ${span(silent.for_s)}`}; last known: ${job.reason || job.state}` };
 }
 
 export function LinkState() {

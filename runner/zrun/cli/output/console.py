@@ -134,5 +134,6 @@ STATE_STYLE: Final = {
     "RUNNING": "green",
     "FAILED": "red",
     **dict.fromkeys(("RECOVERING", "SUSPENDED", "STOPPING", "STOPPED", "PREEMPTED", "INTERRUPTED"), "yellow"),
+    "UNKNOWN": "yellow",
     **dict.fromkeys(("PENDING", "SETUP", "STARTING"), "cyan"),
 }

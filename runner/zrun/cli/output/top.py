@@ -29,6 +29,7 @@ from zrun.decisions.views.account import (
     with_cause,
     without_cause,
 )
+from zrun.decisions.views.no_contact import show_no_contact
 from zrun.decisions.views.schema import IncidentSummary, JobHistory, PlacedRank
 
 CELLS: Final = (
@@ -74,6 +75,7 @@ def render_screen(view: DashboardState, width: int, height: int, *, silent_s: fl
 
 def _head(history: JobHistory, now: LiveUpdate, width: int, *, outdated: bool) -> list[RenderableType]:
     """Render the state, the latest warnings and the progress."""
+    now = show_no_contact(now)
     state = now["state"]
     title = Text.assemble(
         (f" {state} ", f"reverse {_STYLES.get(console.STATE_STYLE.get(state, ''), 'bold')}"),

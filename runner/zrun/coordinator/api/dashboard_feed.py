@@ -26,7 +26,7 @@ class DashboardFeed:
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
-        self._live_cache: dict[str, tuple[int, str]] = {}
+        self._live_cache: dict[str, tuple[tuple[int, int], str]] = {}
         self._history_cache: dict[str, tuple[int, str]] = {}
 
     def forget(self, job: str) -> None:
@@ -34,10 +34,11 @@ class DashboardFeed:
         self._history_cache.pop(job, None)
 
     def live_json(self, job: JobRecord, version: int) -> str:
-        """Return the live update as JSON, cached until `version` changes."""
+        """Return the live update as JSON, cached until `version` changes. It has ages, so it expires each second."""
+        key = (version, int(self._cluster.clock.now()))
         cached = self._live_cache.get(job.id)
-        if cached is None or cached[0] != version:
-            cached = self._live_cache[job.id] = (version, _to_json(self.now(job)))
+        if cached is None or cached[0] != key:
+            cached = self._live_cache[job.id] = (key, _to_json(self.now(job)))
         return cached[1]
 
     def history_json(self, job: JobRecord) -> tuple[int, str]:
@@ -65,6 +66,8 @@ class DashboardFeed:
             "every_s": job.chart_series.every_s,
             "steps_per_s": job.views.steps_per_s,
             "stall": job.views.stall(),
+            "no_contact": job.views.no_contact(),
+            "no_progress_s": job.views.no_progress_s(),
             "secrets_missing": job.missing_secrets,
         }
 

@@ -11,6 +11,7 @@ import time
 from typing import Any, TypeVar, cast
 
 from zrun.coordinator.jobs.clock import MachineClock
+from zrun.coordinator.jobs.contact import find_no_contact
 from zrun.coordinator.jobs.live_node import live_node, report_age_s
 from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.jobs.timing import WatchdogState
@@ -30,6 +31,7 @@ from zrun.decisions.views.schema import (
     JobStatus,
     JobSummary,
     JobVerdict,
+    NoContact,
     StallStatus,
 )
 from zrun.decisions.views.stall import stall_view
@@ -119,6 +121,8 @@ class JobViews:
             saves=self.chart_series.save_time.seconds,
         )
         view["stall"] = self.stall()
+        view["no_contact"] = self.no_contact()
+        view["no_progress_s"] = self.no_progress_s()
         if not self._job.has_ended:
             view["steps_per_s"] = self.steps_per_s
             view["stragglers"] = [straggler.to_dict() for straggler in self._watch.straggler_detector.current]
@@ -143,6 +147,8 @@ class JobViews:
         return {
             **view,
             **overdue_view(self._job, self._clock.now(), self.standstill_watch.latest),
+            "no_contact": self.no_contact(),
+            "no_progress_s": self.no_progress_s(),
             "step": min(steps) if steps and not self._job.has_ended else view["step"],
             "total_steps": max(totals, default=0) or self._stored_verdict.get("total_steps"),
         }
@@ -196,6 +202,20 @@ class JobViews:
         now_unix = time.time()
         time_left_s = self.time_limit_unix - now_unix
         return stall_view(self._job, detector.pause, self._watch.stall_lines, self._clock.now(), now_unix, time_left_s)
+
+    def no_contact(self) -> NoContact | None:
+        return find_no_contact(self._job, self._table, self.standstill_watch.latest, self._clock.now())
+
+    def no_progress_s(self) -> float | None:
+        """Return for how long all ranks have stalled. If none has reported to this coordinator, use the stored time."""
+        job = self._job
+        now = self._clock.now()
+        standstill = self.standstill_watch.latest
+        seconds = overdue_view(job, now, standstill)["no_progress_s"]
+        last_progress = standstill.stalled.get(job.attempt)
+        if seconds is None and last_progress and job.latest_attempt and self.no_contact():
+            return round(job.running_s(job.latest_attempt, now) - last_progress.running_s, 1)
+        return seconds
 
     def _limits(self) -> list[Limit]:
         return self._watch.limits(self._job.spec.watchdog if self._job.spec else Watchdog())

@@ -492,7 +492,18 @@ class Overdue(TypedDict):
     no_progress_s: NotRequired[float | None]
 
 
+class NoContact(TypedDict):
+    """The first few nodes of a RUNNING job that do not report. `for_s` is null if the last report's time is unknown."""
+
+    nodes: list[str]
+    nodes_total: int
+    for_s: float | None
+    lease_expired: bool
+    """The job's `reason` then says what zrun is waiting for."""
+
+
 class JobProgress(Overdue):
+    no_contact: NotRequired[NoContact | None]
     job: str
     state: str
     reason: str

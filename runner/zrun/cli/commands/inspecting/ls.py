@@ -37,7 +37,7 @@ from zrun.formats.metrics.last_values import find_last_record
 from zrun.formats.metrics.records import list_files
 
 UNKNOWN: Final = "UNKNOWN"
-"""The state shown for a job whose coordinator does not respond."""
+"""The state shown for a job whose coordinator does not respond, or whose nodes do not report."""
 _DEFAULT_ROWS: Final = 30
 _MOST_NAMED: Final = 3
 _BEFORE_OPTION: Final = re.compile(
@@ -93,7 +93,7 @@ def ls(
     labelled = (
         row if as_json else _as_shown(row) for row in all_rows if wanted_labels.items() <= row["labels"].items()
     )
-    chosen = (row for row in labelled if not wanted_states or wanted_states & {row["state"], row["condition"]})
+    chosen = (row for row in labelled if not wanted_states or wanted_states & _states_of(row))
     rows = list(islice(chosen, None if everything else _DEFAULT_ROWS))
     add_disk_use(rows, "dir")  # measures each row's "dir", and adds "disk_bytes" and "disk_exact"
     if metrics:
@@ -134,6 +134,11 @@ def _parse_states(text: str) -> set[str]:
     return wanted
 
 
+def _states_of(row: dict[str, Any]) -> set[str]:
+    """Return the states by which `--state` finds a row. A job that is out of contact may well be running."""
+    return {JobState.RUNNING, UNKNOWN} if row["no_contact"] else {row["state"], row["condition"]}
+
+
 def _list_local(earliest_start: float) -> Iterator[dict[str, Any]]:
     for entry in heapq.merge(*unlisted_runs.list_runs(), key=lambda entry: entry.started, reverse=True):
         # While a command's job has a launch running below it, only the launch is listed.
@@ -146,6 +151,8 @@ def _list_local(earliest_start: float) -> Iterator[dict[str, Any]]:
 
 
 def _list_remote(address: str, earliest_start: float, states: set[str]) -> Iterator[dict[str, Any]]:
+    if UNKNOWN in states:  # a coordinator lists a job whose nodes do not report as RUNNING
+        states = states | {JobState.RUNNING}
     with connect(address) as client:
         for listed in client.iter_jobs(state=",".join(sorted(states))):
             job = decode(_ListedJob, listed)
@@ -179,6 +186,7 @@ def _row(job: str, name: str, status: StatusView, folder: str, started: float | 
         "command": format_command(spec["run"]),
         "loss": status["loss"],
         "no_progress_s": status["no_progress_s"],
+        "no_contact": status["no_contact"],
     }
 
 
