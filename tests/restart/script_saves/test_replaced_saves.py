@@ -231,12 +231,13 @@ def test_a_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin, is_
     assert read(KEPT) == best != best_files()
 
 
-def test_only_the_last_three_attempts_keep_their_copies(begin):
-    run_first(begin)
-    for number in range(2, 7):
-        attempt = begin(number).save(BEST).save(LAST).train()
-    assert sorted(path.name[-1] for path in KEPT.parent.iterdir()) == ["4", "5", "6"]
-    assert f"{KEPT.parent.absolute()}/replaced-in-attempt-3 were deleted" in news(attempt)[0]
+def test_the_best_model_of_every_attempt_stays(begin):
+    versions = [run_first(begin)]
+    for number in range(2, 8):
+        begin(number).save(BEST).save(LAST).train()
+        versions.append(best_files())
+    assert len({version[str(BEST)] for version in versions}) == 7
+    assert [read(folder) for folder in sorted(KEPT.parent.iterdir())] == versions[:-1]
 
 
 @pytest.mark.parametrize("write", [in_place, in_a_folder, in_a_cleared_folder])

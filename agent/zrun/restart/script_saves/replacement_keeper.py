@@ -3,6 +3,9 @@
 Many scripts do not restore their best score. After a restart, their next evaluation overwrites `best.pt` with a worse
 model. Others delete it first, so a deletion counts too, unless it is part of a rotation.
 
+Each attempt has forgotten the scores of all before it, so any attempt's copy may be the best model. The copies are
+therefore deleted only if a save of the script lacks room.
+
 recording/series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
 without having resumed is left to recording/backup_rules.py.
 """
@@ -29,7 +32,6 @@ from zrun.restart.script_saves.recording.series import OtherSaves, may_hold_trai
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import StepSource, training_of
 
-_KEPT_ATTEMPTS: Final = 3
 _MAX_REPORTED: Final = 3
 """For each attempt and outcome. The further files are in the same folder."""
 
@@ -227,9 +229,7 @@ class ReplacementKeeper:
                 place.unlink()  # the script's write would change it
                 raise
         self._places[path] = place
-        if folder not in self._folders:
-            self._folders[folder] = self._rank.attempt
-            self._delete_old_folders()
+        self._folders.setdefault(folder, self._rank.attempt)
         return folder
 
     def _check_rename(self, path: Path, event: FileEvent, status: os.stat_result) -> None:
@@ -245,12 +245,6 @@ class ReplacementKeeper:
 
     def _name_of(self, path: Path) -> Path:
         return path.relative_to(self._workdir if path.is_relative_to(self._workdir) else path.anchor)
-
-    def _delete_old_folders(self) -> None:
-        kept_attempts = sorted(set(self._folders.values()))[-_KEPT_ATTEMPTS:]
-        for folder, attempt in self._folders.items():
-            if attempt not in kept_attempts:
-                self._delete(folder, f"because only those of {_KEPT_ATTEMPTS} attempts are kept")
 
     def _list_holders(self) -> list[room.SpaceHolder]:
         """Include what other ranks have kept, or have just deleted, after which a second write may succeed."""
