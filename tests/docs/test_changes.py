@@ -38,7 +38,7 @@ PARTS_OF = {
     "loader-signals": "fork-server-signals shm-manager-signals",
     "resume-seeds": "resume-seeds-python resume-seeds-numpy resume-seeds-loaders",
     "zrun drill": "drill",
-    "hub-uploads": "hub-scheduler hub-buckets",
+    "hub-uploads": "hub-scheduler hub-buckets hub-file-system",
     "ultralytics": "ultralytics-launcher",
     "joining": "invitation worker-signals worker-exits subprocess-exits worker-errors early-reads",
 }

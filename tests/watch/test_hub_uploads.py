@@ -11,7 +11,7 @@ from tests.e2e.conftest import make_job
 from tests.support.hub import serve_hub
 
 from zrun.core.command import injection
-from zrun.core.own_files import find_own_paths
+from zrun.core.own_files import find_own_paths, is_own_below
 
 __all__ = ["make_job"]
 needs_hub = pytest.mark.skipif(importlib.util.find_spec("huggingface_hub") is None, reason="needs huggingface_hub")
@@ -44,6 +44,7 @@ CALLS = {
     "upload_folder": "hub.upload_folder(repo_id=REPO, folder_path='.')",
     "future": "hub.HfApi().upload_folder(repo_id=REPO, folder_path='.', run_as_future=True).result()",
     "scheduler": "hub.CommitScheduler(repo_id=REPO, folder_path='.', every=60).trigger().result()",
+    "put": "hub.HfFileSystem().put('./', REPO, recursive=True)",
 }
 
 
@@ -77,6 +78,7 @@ def run_after_command(hub, project, code):
 def test_only_zruns_files_are_found(project):
     own = list(find_own_paths(project))
     assert {name for name in USERS | ZRUNS if any(map((project / name).is_relative_to, own))} == ZRUNS
+    assert {name for name in USERS | ZRUNS if is_own_below(project, project / name)} == ZRUNS
 
 
 def test_a_folder_within_a_run_is_uploaded_whole(project):
@@ -97,6 +99,21 @@ def test_the_scripts_own_patterns_still_apply(hub, project):
     patterns = "ignore_patterns='*.bin', delete_patterns='runs/*'"
     run_after_command(hub, project, f"hub.upload_folder(repo_id=REPO, folder_path='.', {patterns})")
     assert hub.stored == USERS - {"model.bin"} | {"kept"}
+
+
+@needs_hub
+@pytest.mark.parametrize(
+    ("sources", "names"),
+    [
+        ("'runs'", {"events.out.tfevents.1", "token", "spec.json"}),
+        ("'runs/*'", {"events.out.tfevents.1", "token", "spec.json"}),
+        ("'runs/split-7f3a93/checkpoints'", {"weights"}),
+        ("['model.bin', 'runs/train-7f3a91/preserved/best.pt']", {"model.bin", "best.pt"}),
+    ],
+)
+def test_put_takes_from_a_run_only_what_the_script_names(hub, project, sources, names):
+    run_after_command(hub, project, f"hub.HfFileSystem().put({sources}, REPO + '/to/', recursive=True)")
+    assert sorted(Path(name).name for name in hub.stored) == sorted(names)
 
 
 @needs_hub

@@ -4,12 +4,15 @@ The Hub ignores a `.gitignore` in a subfolder, so each hook leaves the files out
 are then neither read nor hashed, which could fail while zrun replaces them. Trainer, `push_to_hub` and the `hf` command
 all come through here.
 
-These hooks need no rank. So they also work in the script's forks, and in any Python program below a command.
+These hooks need no rank. So they also work in the script's forks, and in any Python program below a command or a
+rank (worker/child_uploads.py).
 """
 
 import glob
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
@@ -17,10 +20,12 @@ from typing import Any, Final
 from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
-from zrun.core.own_files import find_own_paths
+from zrun.core.own_files import find_own_paths, is_own_below
 from zrun.watch.process.import_hooks import when_imported
 
 _Patterns = list[str] | str | None
+_put_sources: Final[ContextVar[tuple[Path, ...]]] = ContextVar("put_sources", default=())
+"""What the current call of `HfFileSystem.put` names, each up to its first wildcard."""
 
 
 def watch() -> None:
@@ -83,6 +88,28 @@ def _list_for_bucket(original: Callable[..., Any], /, local_path: str) -> Iterat
     return (entry for entry in original(local_path) if not f"{entry[0]}/".startswith(prefixes))
 
 
+def _put(original: Callable[..., Any], /, file_system: object, lpath: Any, *args: Any, **kwargs: Any) -> Any:
+    """Note the sources. `put` expands them, and calls `put_file` for each file and folder."""
+    sources = lpath if isinstance(lpath, list | tuple | set) else [lpath]
+    token = _put_sources.set(tuple(map(_before_wildcard, sources)))
+    try:
+        return original(file_system, lpath, *args, **kwargs)
+    finally:
+        _put_sources.reset(token)
+
+
+def _before_wildcard(pattern: str | Path) -> Path:
+    return Path(*takewhile(lambda part: not glob.has_magic(part), Path(pattern).expanduser().parts)).absolute()
+
+
+def _put_file(original: Callable[..., Any], /, file_system: object, lpath: Any, *args: Any, **kwargs: Any) -> Any:
+    """Skip a file of zrun's, unless the script has named it, or the run directory that it is in."""
+    path = Path(lpath).absolute()
+    sources = _put_sources.get()
+    nearest_source = next((folder for folder in (path, *path.parents) if folder in sources), path)
+    return None if is_own_below(nearest_source, path) else original(file_system, lpath, *args, **kwargs)
+
+
 _HOOKS: Final[dict[str, dict[str, Callable[..., Any]]]] = {
     "hub-uploads": {
         "HfApi._prepare_upload_folder_additions": _prepare_additions,
@@ -90,5 +117,6 @@ _HOOKS: Final[dict[str, dict[str, Callable[..., Any]]]] = {
     },
     "hub-scheduler": {"CommitScheduler.push_to_hub": _push_scheduled},
     "hub-buckets": {"_list_local_files": _list_for_bucket},
+    "hub-file-system": {"HfFileSystem.put": _put, "HfFileSystem.put_file": _put_file},
 }
 """For each feature, its targets and their hooks."""

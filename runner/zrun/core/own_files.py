@@ -31,6 +31,15 @@ def find_own_paths(top: Path) -> Iterator[Path]:
         folders[:] = set(folders).difference(own_folders)
 
 
+def is_own_below(top: Path, path: Path) -> bool:
+    """Whether `path` is, or lies in, one of the paths that `find_own_paths(top)` yields."""
+    return any(_is_own_folder(entry) or _is_drill(entry) for entry in (path, *path.parents) if top in entry.parents)
+
+
+def _is_drill(path: Path) -> bool:
+    return _holds_drills(path.parent) and (path.name == ".gitignore" or bool(_DRILL.fullmatch(path.name)))
+
+
 def _is_own_folder(path: Path) -> bool:
     if path.name == ".submitted":  # the job files that the Python client has written
         return _is_unversioned(path)

@@ -46,6 +46,11 @@ def _enter(
 
             joining.watch()
 
+        if may_join:  # a loader's worker uploads nothing
+            from zrun.watch import hub_uploads
+
+            hub_uploads.watch()
+
         if may_save:
             from zrun.restart.child_saves.hooks import install_in_spawned_child
 

@@ -43,6 +43,8 @@ class _Starting(threading.local):
     """It needs the hooks that notice a process group."""
     may_save = False
     """It is no worker, but may save for the script, as a pool's process does. It needs the hooks for that."""
+    may_upload = False
+    """It needs the hooks that keep zrun's files out of uploads."""
 
 
 _starting: Final = _Starting()
@@ -83,12 +85,14 @@ class _Spawner:
         # A process that serves torch, such as a loader's, needs no hooks.
         _starting.may_join = self._is_inviting and not joining.serves_torch(process)
         _starting.may_save = worker_start is None and not joining.serves_torch(process) and is_on("child-saves")
+        _starting.may_upload = not joining.serves_torch(process) and is_on("child-uploads")
         try:
             result = original(process)
         finally:
             _starting.worker = None
             _starting.may_join = False
             _starting.may_save = False
+            _starting.may_upload = False
 
         if worker_start is not None and (stat := procfs.read_stat(process.pid)) is not None:
             script_children.workers.append(Worker(stat.proc, joining.is_from_torch_spawn(process)))
@@ -153,7 +157,7 @@ def install_preparation(patches: Patches, rank: RankContext) -> None:
             from zrun.restart.edits import hooks as edit_hooks
 
             inheritance = edit_hooks.describe_for_child()
-        is_followed = worker_start is not None or _starting.may_save or _starting.may_join
+        is_followed = worker_start is not None or _starting.may_save or _starting.may_join or _starting.may_upload
         if is_followed or inheritance is not None:
             # multiprocessing ignores this key, but the new process has to unpickle its value.
             data["zrun"] = _RunsOnUnpickling(

@@ -7,6 +7,8 @@ turned the library off, PYTHONPATH itself is set.
 LD_PRELOAD and PYTHONPATH outlive the command, and sbatch and srun carry them to other nodes. So they name only zrun's
 installation and the user's own cache, never a temporary folder.
 
+The programs that a rank starts get upload-site/sitecustomize.py in the same way, which only filters uploads.
+
 The alternatives fail: scripts also assign to PATH, virtual environments ignore `usercustomize`, and a `.pth` file would
 have to be written into the user's environment.
 """
@@ -27,29 +29,47 @@ from zrun.core.host.private_files import make_folder
 from zrun.core.ipc.command_folder import CommandFolder
 
 _SITE: Final = Path(__file__).absolute().with_name("site")
+_UPLOAD_SITE: Final = _SITE.with_name("upload-site")
+_SITES: Final = (str(_SITE), str(_UPLOAD_SITE))
 _LIBRARY_PREFIX: Final = "zrun-keep-path-"
 _BUILD_S: Final = 20.0
 
 
 def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment `given`, so that launches below it are taken over."""
-    original = without_injected_paths(given)
-    if "ld-preload" not in folder.context().disable_hooks and (library := _library()):
-        added = {"LD_PRELOAD": _join(original.get("LD_PRELOAD"), str(library))}
-    else:
-        added = {"PYTHONPATH": _join(str(_SITE), original.get("PYTHONPATH"))}
-    return added | {env.COMMAND_DIR: str(folder.path)}
+    library = None if "ld-preload" in folder.context().disable_hooks else _library()
+    return _search_path_variable(_SITE, library, without_injected_paths(given)) | {env.COMMAND_DIR: str(folder.path)}
+
+
+def upload_library() -> Path | None:
+    """Return the library for `upload_variables`, or None if there can be none."""
+    return _library(_UPLOAD_SITE)
+
+
+def upload_variables(library: Path | None, given: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables to add to the environment `given`, so that uploads below it omit zrun's files."""
+    return _search_path_variable(_UPLOAD_SITE, library, given)
+
+
+def _search_path_variable(site: Path, library: Path | None, original: Mapping[str, str]) -> dict[str, str]:
+    if library is not None:
+        return {"LD_PRELOAD": _join(original.get("LD_PRELOAD"), str(library))}
+    return {"PYTHONPATH": _join(str(site), original.get("PYTHONPATH"))}
+
+
+def is_injected(given: Mapping[str, str]) -> bool:
+    return without_injected_paths(given) != given
 
 
 def without_injected_paths(given: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment without the entries that `variables` and the library have added."""
+    """Return an environment without the entries that this module and the library have added."""
     original = dict(given)
     for name in {"LD_PRELOAD", "PYTHONPATH"} & original.keys():
         search_path = original[name]
         if name == "LD_PRELOAD":  # it may also separate its entries with spaces
             search_path = search_path.replace(" ", ":")
         entries = search_path.split(":")
-        kept = [entry for entry in entries if entry != str(_SITE) and _LIBRARY_PREFIX not in entry]
+        kept = [entry for entry in entries if entry not in _SITES and _LIBRARY_PREFIX not in entry]
         if not kept:
             del original[name]
         elif kept != entries:
@@ -61,16 +81,16 @@ def _join(*entries: str | None) -> str:
     return ":".join(filter(None, entries))
 
 
-def _library() -> Path | None:
+def _library(site: Path = _SITE) -> Path | None:
     """Return the library, which is built on first use, or None if it cannot be built, loaded or trusted."""
     source = _SITE / "keep_path.c"
-    digest = hashlib.sha256(source.read_bytes() + bytes(_SITE)).hexdigest()[:12]
+    digest = hashlib.sha256(source.read_bytes() + bytes(site)).hexdigest()[:12]
     with suppress(OSError, subprocess.SubprocessError):
         path = trust.cache_folder(exported=True) / f"{_LIBRARY_PREFIX}{os.uname().machine}-{digest}.so"
         if {" ", ":"} & set(str(path)):  # LD_PRELOAD has no way to quote them
             return None
         if not path.exists():
-            _build(source, path)
+            _build(source, site, path)
         if trust.why_untrusted(path, exported=True):  # as when another user could replace it
             return None
         if os.statvfs(path).f_flag & os.ST_NOEXEC:  # no library can be loaded from a `noexec` mount
@@ -79,7 +99,7 @@ def _library() -> Path | None:
     return None
 
 
-def _build(source: Path, path: Path) -> None:
+def _build(source: Path, site: Path, path: Path) -> None:
     """Compile the library and move it into place, so that no process can load half of it."""
     compiler = next(filter(None, map(shutil.which, ("cc", "gcc", "clang"))), "cc")
     make_folder(path.parent)
@@ -87,7 +107,8 @@ def _build(source: Path, path: Path) -> None:
         built = Path(scratch, path.name)
         command = [compiler, "-shared", "-fPIC", "-nostdlib", "-fno-stack-protector", "-o", str(built), str(source)]
         # The path is passed as a list of byte values, which needs no quoting in C.
-        command.append(f"-DSITE={','.join(map(str, bytes(_SITE)))}")
+        command.append(f"-DSITE={','.join(map(str, bytes(site)))}")
+        command.append(f"-DNEEDS_COMMAND={int(site == _SITE)}")
         subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_BUILD_S, check=True)
         built.chmod(0o700)
         built.replace(path)

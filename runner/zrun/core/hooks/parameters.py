@@ -90,6 +90,7 @@ _BY_MODULE: Final = {
     },
     "huggingface_hub._commit_scheduler": {"CommitScheduler.push_to_hub": "_"},
     "huggingface_hub._buckets": {"_list_local_files": "local_path"},
+    "huggingface_hub.hf_file_system": {"HfFileSystem.put": "_, lpath, ...", "HfFileSystem.put_file": "_, lpath, ..."},
     "wandb": {"Config._sanitize": "_, key, val, allow_val_change"},
 }
 PARAMETERS: Final = {

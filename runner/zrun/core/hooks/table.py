@@ -1104,7 +1104,7 @@ _LIBRARIES: Final = (
 
 _OMITS_OWN_FILES: Final = "Leaves zrun's own files out of the folder"
 
-# watch/hub_uploads.py installs these, also in the processes below a command.
+# watch/hub_uploads.py installs those of huggingface_hub, also in the processes below a command.
 _UPLOADS: Final = (
     Feature(
         "hub-uploads",
@@ -1130,6 +1130,22 @@ _UPLOADS: Final = (
         installer=None,
         without="`sync_bucket` uploads run directories",
         hooks=(Hook("_list_local_files", _OMITS_OWN_FILES, versions=">=1.30"),),
+        needs=("hub-uploads",),
+    ),
+    Feature(
+        "hub-file-system",
+        modules=("huggingface_hub.hf_file_system",),
+        installer=None,
+        without="`HfFileSystem.put` uploads run directories",
+        hooks=_hooks("put put_file", _OMITS_OWN_FILES, prefix="HfFileSystem."),
+        needs=("hub-uploads",),
+    ),
+    Feature(
+        "child-uploads",
+        modules=("os",),
+        installer="worker.child_uploads:install",
+        without="a rank's subprocess uploads run directories",
+        hooks=_hooks("subprocess.Popen os.system", "Has the new process load the hooks for uploads", Kind.AUDIT),
         needs=("hub-uploads",),
     ),
 )

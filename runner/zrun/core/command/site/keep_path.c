@@ -1,8 +1,8 @@
-// Preloaded into every process below a command that zrun runs. In a Python interpreter, it puts the folder of this file
+// Preloaded into every process below a command or a rank. In a Python interpreter, it puts a folder of zrun's
 // in front of PYTHONPATH, whatever a shell script has assigned to that. In any other program it does nothing.
 //
 // The folder's name is compiled in, as the bytes SITE. The library is linked without a C library, so that it also loads
-// under another one, and needs no headers.
+// under another one, and needs no headers. With NEEDS_COMMAND, it acts only below a command.
 
 extern char *getenv(const char *);
 extern int setenv(const char *, const char *, int);
@@ -14,7 +14,7 @@ extern int Py_IsInitialized(void) __attribute__((weak));
 static const char folder[] = {SITE, 0};
 
 __attribute__((constructor)) static void keep_path(void) {
-  if (!Py_IsInitialized || !getenv("ZRUN_COMMAND_DIR") || Py_IsInitialized()) return;
+  if (!Py_IsInitialized || (NEEDS_COMMAND && !getenv("ZRUN_COMMAND_DIR")) || Py_IsInitialized()) return;
   const char *path = getenv("PYTHONPATH");
   if (!path || !*path) {
     setenv("PYTHONPATH", folder, 1);
