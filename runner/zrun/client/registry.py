@@ -62,7 +62,7 @@ def register(job: str, name: str, folder: Path, *, coordinator: str = "", host: 
     """
     path = registry_path()
     try:
-        _append_entry(path, RunEntry(job, name, str(folder), time.time(), coordinator, host))
+        _append_entry(path, asdict(RunEntry(job, name, str(folder), time.time(), coordinator, host)))
     except OSError as error:
         stdio.say(
             f"zrun: warning: {path} cannot be written ({error.strerror}), so `zrun status` and the other commands "
@@ -70,10 +70,19 @@ def register(job: str, name: str, folder: Path, *, coordinator: str = "", host: 
         )
 
 
-def _append_entry(path: Path, entry: RunEntry) -> None:
+def unregister(job: str) -> None:
+    """Withdraw a deleted run. One with a standalone coordinator would stay listed without its directory."""
+    path = registry_path()
+    try:
+        _append_entry(path, {"job": job, "removed": True})
+    except OSError as error:
+        stdio.say(f"zrun: warning: {path} cannot be written ({error.strerror}), so `zrun ls` may still list {job}")
+
+
+def _append_entry(path: Path, entry: dict[str, object]) -> None:
     """Append an entry, and try again whenever another process has replaced the file by compacting it."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    line = json.dumps(stamp(asdict(entry))) + "\n"
+    line = json.dumps(stamp(entry)) + "\n"
     for _ in range(_TRIES):
         try:
             if _append(path, line.encode()):
@@ -111,9 +120,13 @@ def _compact(path: Path) -> None:
 def list_runs() -> list[RunEntry]:
     """Return the runs that are remote or whose directory still exists, newest first, without duplicates."""
     entries: dict[str, RunEntry] = {}
+    removed: set[str] = set()
     for line in reversed(read_or_empty(registry_path()).splitlines()):
         try:
             fields = json.loads(line)
+            if fields.get("removed"):
+                removed.add(str(fields["job"]))
+                continue
             entry = RunEntry(
                 str(fields["job"]),
                 str(fields["name"]),
@@ -124,6 +137,7 @@ def list_runs() -> list[RunEntry]:
             )
         except (ValueError, KeyError, TypeError, AttributeError):
             continue  # a line truncated by a crash
-        if entry.job not in entries and (entry.coordinator or entry.folder.is_dir()):
+        is_remote = bool(entry.coordinator) and entry.job not in removed
+        if entry.job not in entries and (is_remote or entry.folder.is_dir()):
             entries[entry.job] = entry
     return list(entries.values())

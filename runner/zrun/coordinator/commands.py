@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.cluster.forgetting import FORGET
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.core.errors import UsageError
 from zrun.core.host.atomic_files import write_json
@@ -54,12 +55,14 @@ class Commands:
     ) -> int:
         """Journal the command `what`, such as "stop", and return its event number. Raises ConflictError or UsageError.
 
-        Most commands need an unfinished job. "resume" needs a finished one, and may bring `secrets` and a changed job
-        file in `options["spec"]`.
+        Most commands need an unfinished job. "forget" and "resume" need a finished one. The latter may bring `secrets`
+        and a changed job file in `options["spec"]`.
 
         "resume" has a second use. A restarted coordinator has lost the secrets, which are never stored. If the request
         supplies some that an unfinished job lacks, they are kept for its next attempt, and nothing is journaled.
         """
+        if what == FORGET:
+            return await self._forget(job, who)
         if what == "resume" and not job.state.has_ended and set(secrets or ()) & set(job.missing_secrets):
             return await self._supply_secrets(job, secrets or {})
         if job.state.has_ended and (what != "resume" or self.is_embedded):
@@ -80,6 +83,15 @@ class Commands:
             options = options | {"spec": spec_to_dict(hide_secrets(spec, job.environment.secrets))}
 
         event_number = send_command(self.cluster, job, Command(what, who, within_s, options or {}))
+        await self.cluster.until_committed(event_number)
+        return event_number
+
+    async def _forget(self, job: JobRecord, who: str) -> int:
+        if self.is_embedded:
+            raise ConflictError("this coordinator serves one job", f"zrun rm {job.id}")
+        if not job.state.has_ended:
+            raise ConflictError(f"{job.id} is {job.state.state}", f"zrun stop {job.id}")
+        event_number = self.cluster.emit(job.id, Command(FORGET, who))
         await self.cluster.until_committed(event_number)
         return event_number
 

@@ -47,6 +47,11 @@ class RunFolder:
         return self.root / ".gitignore"
 
     @property
+    def removal_marker(self) -> Path:
+        """An empty file beside a deleted run, which tells its standing coordinator to forget it."""
+        return self.root.with_name(f".zrun-removed-{self.job}")
+
+    @property
     def slurm_job(self) -> Path:
         """The Slurm job that launched this run last."""
         return self.root / "slurm-job-id"

@@ -375,7 +375,7 @@ class WatchInterrupted(_Event, frozen=True, tag="WatchInterrupted"):
 
 
 class Command(_Event, frozen=True, tag="Command"):
-    """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`) or a notice.
+    """A request (`stop`, `stop_now`, `preempt`, `restart`, `resume`, `save`, `forget`) or a notice.
 
     The notices are:
 

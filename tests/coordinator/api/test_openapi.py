@@ -108,6 +108,9 @@ def test_every_operation_returns_its_declared_model(show, client):
     pending = {"spec": spec_to_dict(spec_of("pending", nodes=9)), "run_dir": str(show.runs / "pending-000001")}
     show.job = client.call("post", "/api/jobs", json=pending).json()["job"]
     client.read_everything()
+    client.call("post", f"{JOB}/stop", json={"now": True})
+    eventually(lambda: show.now()["state"] == "STOPPED")
+    client.call("post", f"{JOB}/forget", json={"unless_stored": False})
     client.call("post", "/login", json={"token": show.served.token})
     client.call("post", "/logout")
     assert client.succeeded == set(client.operations)

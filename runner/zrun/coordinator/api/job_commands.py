@@ -1,6 +1,8 @@
 # ruff: noqa: FAST003, RUF012 - {job} in a path is read by the dependency that finds the job; pydantic copies defaults
 """Routes that submit and control jobs. A command is acknowledged once it is journaled."""
 
+import asyncio
+import os
 from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, Any
@@ -14,6 +16,7 @@ from zrun.coordinator.api.launch_routes import CATCHABLE_SIGNALS, accept_command
 from zrun.coordinator.api.openapi import DocumentedRoute, RequestBody
 from zrun.coordinator.api.responses import CommandAccepted, Forecasts, JobAccepted, SaveReport, StacksRequested
 from zrun.coordinator.api.stacks import folder_of
+from zrun.coordinator.cluster.forgetting import FORGET
 from zrun.coordinator.commands import Commands, ConflictError
 from zrun.coordinator.jobs.record import JobRecord
 from zrun.decisions.views.command_forecast import forecast_restart, forecast_save, forecast_stop
@@ -60,6 +63,11 @@ class ResumeBody(RequestBody):
     secrets: dict[str, str] = {}
 
 
+class ForgetBody(RequestBody):
+    unless_stored: bool = True
+    """Refuse if the coordinator can still see the run directory."""
+
+
 def job_commands_router(commands: Commands) -> APIRouter:
     router = APIRouter(prefix="/api/jobs", tags=["commands"], route_class=DocumentedRoute)
     requested_job = job_finder(commands.cluster)
@@ -98,6 +106,16 @@ def job_commands_router(commands: Commands) -> APIRouter:
     ) -> CommandAccepted:
         within_s = body.within_s if body else None
         return await send_command(request, record, "preempt", within_s=within_s, options=_options(body))
+
+    @router.post("/{job}/forget", status_code=202)
+    async def forget(
+        request: Request, record: JobRecord = requested_job, body: ForgetBody | None = None
+    ) -> CommandAccepted:
+        """Forget a finished job for good. No file is deleted."""
+        root = record.folder.root
+        if (body or ForgetBody()).unless_stored and await asyncio.to_thread(os.path.lexists, root):
+            raise ConflictError(f"{root} still exists", f"run `zrun rm {record.id}` on a machine that has it")
+        return await send_command(request, record, FORGET)
 
     @router.post("/{job}/stacks", status_code=202)
     async def stacks(record: JobRecord = requested_job) -> StacksRequested:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from zrun.coordinator.cluster.dispatcher import Dispatcher
+from zrun.coordinator.cluster.forgetting import FORGET, drop_job
 from zrun.coordinator.cluster.scheduler import Scheduler
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
@@ -176,6 +177,9 @@ class EventPipeline:
             self._state.node_registry.handle(entry.event, entry.at)
             # Of these events, jobs need only NodeCleared, which lets them use an excluded node again.
             recipients = self._jobs_excluding(entry.event.node, entry.n) if isinstance(entry.event, NodeCleared) else []
+        elif isinstance(entry.event, Command) and entry.event.what == FORGET and entry.job is not None:
+            drop_job(self._state, entry.job)
+            recipients = []
         elif entry.job is None:
             # Include finished jobs: a resume must not rely on stale node reports.
             recipients = [job for job in self._state.jobs.values() if job.restored_event_number < entry.n]

@@ -4,11 +4,15 @@ The calls come in this order: `Cluster.restore` for each job that has a saved st
 remaining event, `finish_replay`, and `begin`.
 """
 
+import os
+from contextlib import suppress
+
 from zrun.coordinator.cluster.cluster import Cluster
+from zrun.coordinator.cluster.forgetting import FORGET
 from zrun.coordinator.jobs.record import JobRecord, parse_timestamp
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.release import RELEASE
-from zrun.decisions.events import CoordinatorStarted
+from zrun.decisions.events import Command, CoordinatorStarted
 from zrun.decisions.job.membership.nodes import occupied_nodes
 from zrun.migrations.replay import ReplayCheck
 
@@ -47,6 +51,17 @@ def begin(cluster: Cluster) -> None:
         if not (job.state.has_ended and job.run_files.is_folder_deleted):
             job.run_files.write_verdict()
     cluster.emit(None, CoordinatorStarted(RELEASE, _missed_s(cluster)))
+    _forget_marked_jobs(cluster)
+
+
+def _forget_marked_jobs(cluster: Cluster) -> None:
+    """Forget the runs that were deleted while no coordinator answered."""
+    for job in list(cluster.jobs.values()):
+        marker = job.folder.removal_marker
+        if job.state.has_ended and job.run_files.is_folder_deleted and os.path.lexists(marker):
+            cluster.emit(job.id, Command(FORGET))
+            with suppress(OSError):
+                marker.unlink()
 
 
 def _missed_s(cluster: Cluster) -> float:

@@ -3,12 +3,13 @@
 import math
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
 import click
 
+from zrun.cli.housekeeping.forgetting import StillNeededError, forget_run
 from zrun.cli.housekeeping.only_copies import find_final_weights, find_only_copies
 from zrun.cli.housekeeping.removal import (
     Removal,
@@ -19,7 +20,7 @@ from zrun.cli.housekeeping.removal import (
 )
 from zrun.cli.options import complete_job, json_option, parse_age
 from zrun.cli.output import console
-from zrun.client import slurm_queue, slurm_record
+from zrun.client import registry, slurm_queue, slurm_record
 from zrun.client.lookup import find
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
@@ -46,7 +47,9 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
     targets = [find(job or "-") for job in jobs]
     for target in targets:
         target.check_chosen()
-    folders = dict.fromkeys(target.local_folder() for target in targets)
+    coordinators = {target.job: target.coordinator for target in targets}
+    absent = dict.fromkeys(target.job for target in targets if target.folder is None and target.coordinator)
+    folders = dict.fromkeys(target.local_folder() for target in targets if target.job not in absent)
     kept_runs = [folder for folder in (*list_registered_runs(), *list_unregistered_runs()) if folder not in folders]
     for folder in folders:
         if obstacle := find_obstacle(folder, kept_runs, unfinished=unfinished):
@@ -58,7 +61,9 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
             raise UsageError(f"{folder.job} cannot be deleted: {obstacle}", hint if obstacle.startswith("it ") else "")
 
     ask = not yes and sys.stdin.isatty()
-    return _remove([*folders], kept_runs, unfinished=unfinished, dry_run=dry_run, ask=ask, as_json=as_json)
+    return _remove(
+        [*folders], [*absent], kept_runs, coordinators, unfinished=unfinished, dry_run=dry_run, ask=ask, as_json=as_json
+    )
 
 
 @click.command("clean")
@@ -90,7 +95,8 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
             old.remove(run)
 
     kept_runs = [run for run in known if run not in old]
-    return _remove(old, kept_runs, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
+    coordinators = {entry.job: entry.coordinator for entry in registry.list_runs()}
+    return _remove(old, [], kept_runs, coordinators, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
 
 
 def _describe_final_weights(run: RunFolder) -> str:
@@ -125,18 +131,33 @@ def _ended_at(folder: RunFolder) -> float:
 
 
 def _remove(
-    folders: Sequence[RunFolder], others: list[RunFolder], *, unfinished: bool, dry_run: bool, ask: bool, as_json: bool
+    folders: Sequence[RunFolder],
+    absent: Sequence[str],
+    others: list[RunFolder],
+    coordinators: Mapping[str, str],
+    *,
+    unfinished: bool,
+    dry_run: bool,
+    ask: bool,
+    as_json: bool,
 ) -> int:
-    """Show what deleting `folders` means, and delete them once confirmed. `others` are the runs that stay."""
+    """Show what deleting `folders` means, and delete them once confirmed. `others` are the runs that stay.
+
+    The `absent` jobs have no directory here, and are only forgotten. `coordinators` has the standing ones, by job.
+    """
     try:
         rows = {folder: _describe(plan_removal(folder)) for folder in folders}
     except OSError as error:
         raise _unreadable(error) from error
-    _show([*rows.values()], as_json=as_json)
+    absent_rows = [_describe_absent(job) for job in absent]
+    all_rows = [*rows.values(), *absent_rows]
+    _show(all_rows, as_json=as_json)
 
     errors: list[str] = []
-    if rows and not dry_run and (not ask or _confirm()):
+    if all_rows and not dry_run and (not ask or _confirm()):
         for folder, row in rows.items():
+            address = coordinators.get(folder.job, "")
+            is_of_cluster = bool(address) or folder.environment_file.exists()
             with launch_lock(folder.root.parent):  # it may have been resumed or pinned during the question
                 obstacle = find_obstacle(folder, others, unfinished=unfinished)
                 if not obstacle:
@@ -145,13 +166,41 @@ def _remove(
                 problems = [f"{folder.job}: {obstacle}"] if obstacle else plan_removal(folder).execute()
             row["deleted"] = not problems
             errors += problems[:5]  # a few examples per run are enough to show
+            if is_of_cluster and not folder.root.exists():  # a run that keeps a checkpoint stays listed
+                try:
+                    _warn(forget_run(folder.job, folder, address, was_deleted=True))
+                except StillNeededError as error:
+                    _warn(f"the coordinator keeps {folder.job}: {error}")
+        for row in absent_rows:
+            problems = _forget_absent(row["job"], coordinators[row["job"]])
+            row["deleted"] = not problems
+            errors += problems
         console.say(f"zrun: freed {console.size(sum(row['bytes'] for row in rows.values() if row['deleted']))}")
 
     for error_text in errors:
         console.say(f"zrun: not deleted: {error_text}", "red")
     if as_json:
-        console.put_json([*rows.values()])
+        console.put_json(all_rows)
     return Exit.OWN_FAILURE if errors else Exit.DONE
+
+
+def _forget_absent(job: str, address: str) -> list[str]:
+    """Return the errors."""
+    folder = next((RunFolder(entry.folder) for entry in registry.list_runs() if entry.job == job), None)
+    try:
+        _warn(forget_run(job, folder, address, was_deleted=False))
+    except StillNeededError as error:
+        return [f"{job}: {error}; {error.hint}"]
+    return []
+
+
+def _warn(text: str) -> None:
+    if text:
+        console.say(f"zrun: warning: {text}", "yellow")
+
+
+def _describe_absent(job: str) -> dict[str, Any]:
+    return {"job": job, "state": "UNKNOWN", "dir": "", "bytes": 0, "kept": [], "only_copies": [], "deleted": False}
 
 
 def _describe(removal: Removal) -> dict[str, Any]:
@@ -173,7 +222,7 @@ def _show(rows: list[dict[str, Any]], *, as_json: bool) -> None:
     if not rows:
         console.say("zrun: no run to delete")
         return
-    cells = [[row["job"], row["state"], console.size(row["bytes"]), row["dir"]] for row in rows]
+    cells = [[row["job"], row["state"], console.size(row["bytes"]), row["dir"] or "none here"] for row in rows]
     show = console.say if as_json else console.put
     show(console.table(["job", "state", "size", "directory"], cells))
     for kept in (kept for row in rows for kept in row["kept"]):
