@@ -20,7 +20,7 @@ journal. The decisions themselves are made in zrun.decisions. Start with cluster
     notifier.py         sends a job's notifications, with webhook.py and launch_messages.py
     embedded.py         the start and end of a coordinator that serves only one job
     follower.py         waits to take over from another coordinator that has the same journal
-    archive.py          serves a run directory whose coordinator has gone
+    archive.py          serves a run directory whose coordinator has gone, with stored_events.py
 
 Some terms recur. An *embedded* coordinator is started by a launch, and ends with its job. An *order* is the state that
 a node should reach. A *boot*, or incarnation, is one start of an agent. A *row* is one rank's heartbeat, as packed in a

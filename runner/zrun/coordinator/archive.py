@@ -1,6 +1,7 @@
 """Answers queries about a run whose coordinator has exited, with the HTTP routes that the coordinator had.
 
-A copy of the journal is replayed, so that the directory is neither locked nor changed and the run can be resumed.
+A copy of the journal is replayed, so that the directory is neither locked nor changed and the run can be resumed. The
+run of a standing cluster has no journal, and is replayed from its events (stored_events.py).
 """
 
 import shutil
@@ -26,6 +27,7 @@ from zrun.coordinator.jobs.series import Series
 from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.journal.log import Entry, Journal, JournalError
 from zrun.coordinator.recovery import rebuild
+from zrun.coordinator.stored_events import is_of_standing_cluster, read_entries
 from zrun.core.errors import NotFoundError
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.formatting import format_timestamp
@@ -98,6 +100,11 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                 frozen_clock.continue_from(journal.last_event_at)  # sets its time
                 if not cluster.jobs and folder.slurm_job.exists():
                     cluster.replay(_submission_entry(job, folder))
+                elif is_of_standing_cluster(folder):
+                    for entry in read_entries(job, folder):
+                        cluster.replay(entry)
+                        frozen_clock.continue_from(entry.at)
+                    cluster.pipeline.replay_check.is_of_other_release = True  # so that the stored facts win
         except (JournalError, OSError) as error:
             # The message should name the user's journal, not the copy.
             message = str(error).replace(temporary, str(folder.root))

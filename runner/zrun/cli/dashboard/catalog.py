@@ -1,5 +1,6 @@
 """The runs that `zrun dashboard` serves, each read from its coordinator or else from its directory."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import lru_cache
@@ -16,7 +17,8 @@ from zrun.coordinator.archive import ArchivedRun, journal_files
 from zrun.coordinator.jobs.series import FILE as SERIES_FILE
 from zrun.coordinator.jobs.series import read_loss
 from zrun.coordinator.server.hidden_secrets import FOR_VIEWER
-from zrun.core.errors import NotAllowedError, UnreachableError, ZrunError
+from zrun.coordinator.stored_events import is_of_standing_cluster
+from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.strings.formatting import format_timestamp
@@ -25,6 +27,8 @@ from zrun.decisions.views.job_list import first_start, format_command, matches, 
 
 _CACHED_RUNS: Final = 32
 _PARALLEL_QUERIES: Final = 16
+_SILENT_FOR_S: Final = 15.0
+"""How long a standing coordinator that has not answered is left alone. Each request to it may take seconds to fail."""
 
 
 class _KnownRun(NamedTuple):
@@ -44,6 +48,7 @@ class RunCatalog:
         self.secrets: set[str] = set()
         """The credentials in the arguments of the runs that were read. The server hides them in its responses."""
         self._selected = selected
+        self._silent_until: dict[str, float] = {}
         # `_version` is only a part of the cache's key, so that a run whose files have changed is opened again.
         self._open_archive = lru_cache(_CACHED_RUNS)(lambda job, folder, _version: ArchivedRun(job, folder, log))
 
@@ -70,17 +75,26 @@ class RunCatalog:
         """Return the coordinator's response or, if the run has none, the archive that can answer instead."""
         self._read_command(target)  # adds the run's credentials to `secrets`
         # `target.coordinator` is a standing coordinator, which answers for finished jobs too.
-        if target.coordinator or not target.has_final_state():
+        is_stored = target.folder is not None and is_of_standing_cluster(target.folder)
+        is_silent = is_stored and time.monotonic() < self._silent_until.get(target.coordinator, 0.0)
+        if not is_silent and (target.coordinator or not target.has_final_state()):
             try:
                 with target.client() as client:
                     path = f"/api/jobs/{target.job}{resource}"
                     response: dict[str, Any] = client.call("GET", path, params=params, headers={FOR_VIEWER: "1"})
                     return response
             except (UnreachableError, NotAllowedError):  # another job's coordinator may have the port by now
+                if target.coordinator and not is_stored:
+                    raise
                 if target.coordinator:
+                    self._silent_until[target.coordinator] = time.monotonic() + _SILENT_FOR_S
+            except NotFoundError:  # as after the coordinator has lost its journal
+                if not is_stored:
                     raise
 
-        if target.folder is None or not (target.folder.journal.exists() or slurm_record.read(target.folder)):
+        if target.folder is None or not (
+            is_stored or target.folder.journal.exists() or slurm_record.read(target.folder)
+        ):
             raise UnreachableError(
                 f"{target.job} has no journal in its run directory", f"see `zrun describe {target.job}`"
             )
@@ -90,12 +104,13 @@ class RunCatalog:
         """Return the dashboard's data for a run.
 
         A page has two parts: `now` is the current state, and `story` the job's history. An archive knows only the
-        journal, so its state is corrected for a run that was interrupted or belongs to Slurm.
+        journal, so its state is corrected for a run that was interrupted, belongs to Slurm or has no journal.
         """
         source = self.query(target, "/page", {})
         page: dict[str, Any] = dict(source.dashboard_state()) if isinstance(source, ArchivedRun) else source
         if isinstance(source, ArchivedRun):
-            if page["now"]["state"] not in FINAL or slurm_record.read(target.folder):
+            has_journal = target.folder is not None and target.folder.journal.exists()
+            if page["now"]["state"] not in FINAL or not has_journal or slurm_record.read(target.folder):
                 status = _status(target)
                 page["now"] |= {"state": status["state"], "reason": status["reason"]}
             # Leave out the checkpoints that have been deleted since.
@@ -161,7 +176,7 @@ def _summary(target: Target, started: float | None, command: str) -> dict[str, A
 def _journal_version(folder: RunFolder) -> tuple[tuple[int, int], ...]:
     """Return a cache key that changes when the run continues."""
     stats = []
-    for path in (*journal_files(folder), folder.verdict_file, folder.root / SERIES_FILE):
+    for path in (*journal_files(folder), folder.events, folder.verdict_file, folder.root / SERIES_FILE):
         with suppress(OSError):
             stats.append(path.stat())
     return tuple((stat.st_mtime_ns, stat.st_size) for stat in stats)

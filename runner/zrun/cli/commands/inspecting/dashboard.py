@@ -1,5 +1,6 @@
 """`zrun dashboard`: prints the address of a live job's dashboard, or serves the user's runs read-only."""
 
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -56,10 +57,13 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
             with target.live_client() as client:
                 print_url(client.address, client.dashboard_login_url)
                 return 0
-        except (UnreachableError, NotAllowedError):
-            # That is an error if the coordinator should be running. Otherwise serve the run's files.
-            if target.coordinator or (target.folder and is_supervised(target.folder)):
+        except (UnreachableError, NotAllowedError, NotFoundError) as error:
+            # That is an error if the run's own coordinator should be running, or only a standing one has the run.
+            # Otherwise serve the run's files.
+            if (target.coordinator and not target.folder) or (target.folder and is_supervised(target.folder)):
                 raise
+            if target.coordinator:
+                console.say(f"zrun: warning: {error}", "yellow")
 
     from zrun.cli.dashboard.server import serve
 
@@ -70,10 +74,20 @@ def dashboard(job: str | None, all_runs: bool, port: int | None, coordinator: st
 def _select(job: str | None, coordinator: str | None) -> Target:
     """Find the run that JOB means, which may be the path of a run directory."""
     if job is None or ("/" not in job and job != "."):
-        target = find_run(job, coordinator)
+        target = _find_without_needing_coordinator(job, coordinator)
         announce_choice(job, target, coordinator)
         return target
     folder = RunFolder(Path(job).resolve())
     if not (name := read_spec(folder)["name"]):
         raise NotFoundError(f"{job} is not a run directory", "give a directory such as runs/JOB, which has a spec.json")
     return Target(read_verdict(folder)["job"] or folder.job, name, folder)
+
+
+def _find_without_needing_coordinator(job: str | None, coordinator: str | None) -> Target:
+    """Ask the given coordinator, and if it does not answer, look among the user's stored runs."""
+    try:
+        return find_run(job, coordinator)
+    except UnreachableError:
+        with env.viewed_as(env.snapshot() | {env.COORDINATOR: ""}), suppress(NotFoundError):
+            return find_run(job)
+        raise
