@@ -80,6 +80,7 @@ def test_a_slow_answer_does_not_replace_a_newer_row(show, open_page):
 
 def test_after_the_end_the_page_keeps_the_final_state_the_evidence_and_the_log(show, open_page, tmp_path):
     write_log(show.runs / JOB, 1, 0, [("info", "of the first attempt")])
+    write_log(show.runs / JOB, 1, 1, [("error", "of the rank that failed")])
     page = open_page(show, "#/")
     go(page, "gpt2")
     go(page, "Log")
@@ -93,7 +94,7 @@ def test_after_the_end_the_page_keeps_the_final_state_the_evidence_and_the_log(s
     finished = []
     page.on("requestfinished", lambda request: finished.append(request.url))
     stop(show)
-    wanted = ("/incidents/1", "/logs?", "/events?")
+    wanted = ("/incidents/1", "tail=400&follow", "rank=1", "/events?")
     eventually(lambda: page.evaluate("true") and all(any(part in url for url in finished) for part in wanted))
     show.served.kill()
     expect(page.locator(".band")).to_contain_text("This is the final state")
@@ -107,7 +108,9 @@ def test_after_the_end_the_page_keeps_the_final_state_the_evidence_and_the_log(s
     expect(page.get_by_role("heading", name="Tracebacks")).to_be_visible()
     expect(page.locator(".decided")).to_contain_text("attempt 2")
     page.screenshot(path=tmp_path / "incident.png")
-    go(page, "Log")
+    page.get_by_role("link", name="log of rank 1").first.click()
+    expect(lines.locator(".msg")).to_have_text(["of the rank that failed"])
+    page.goto(f"{show.served.address}/#/{JOB}/log")
     expect(lines.locator(".msg")).to_have_text(["the last words"])
     expect(page.locator(".band")).not_to_contain_text("dates from")
     page.get_by_role("textbox", name="ranks").fill("1")

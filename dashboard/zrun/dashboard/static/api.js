@@ -66,7 +66,7 @@ function fromCache(path, superseded) {
     return { value: cached.value, old: true };
   }
   const error = ends.has(job) ? "The job has ended, its coordinator is not responding, and this page has no copy." : "The coordinator is not responding.";
-  return { away: true, error, hint: job ? `Run \`zrun dashboard ${job}\` to open what the job has stored.` : "Run `zrun ls` for the last known states." };
+  return { away: true, error, hint: job ? `To open what the job has stored, run: zrun dashboard ${job}` : "For the last known states, run: zrun ls" };
 }
 
 function parse(response, text) {

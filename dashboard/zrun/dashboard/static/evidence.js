@@ -2,6 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { computed, effect } from "./html.js";
+import { linkedRanks } from "./incident-evidence.js";
 import { newestLinesPath } from "./log.js";
 import { jobHistory, now, over } from "./store.js";
 
@@ -16,6 +17,7 @@ function fetchEvidence({ job, attempt }, { incidents }) {
     last && incidentPath(last),
     newestLinesPath(job),
     last && jobPath(job, "/events?tail=2000"),
+    last && newestLinesPath(job, { attempt: last.attempt, rank: String(linkedRanks(last.ranks)) }),
     attempt && jobPath(job, `/attempts/${attempt}`),
     ...earlier.map(incidentPath),
     ...["/settings", "/nodes", "/stacks?or_none=true"].map((rest) => jobPath(job, rest)),

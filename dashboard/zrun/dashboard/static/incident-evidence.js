@@ -8,9 +8,11 @@ import { address, now } from "./store.js";
 const MOST_LINKED_RANKS = 16;
 const MOST_LOGS = 8;
 
+export const linkedRanks = (numbers) => (numbers.length <= MOST_LINKED_RANKS ? numbers.filter((rank) => rank >= 0) : []);
+
 /** Links to the log of these ranks in that attempt, or of all ranks if there are none or many. */
 export function LogLink({ attempt, ranks: numbers }) {
-  const chosen = numbers.length <= MOST_LINKED_RANKS ? numbers.filter((rank) => rank >= 0) : [];
+  const chosen = linkedRanks(numbers);
   return html`<a href=${`${address(now.value.job, "log")}?attempt=${attempt}${chosen.length ? `&rank=${chosen}` : ""}`}>${chosen.length ? `log of ${ranks(chosen)}` : "log"}</a>`;
 }
 

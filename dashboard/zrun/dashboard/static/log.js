@@ -19,7 +19,7 @@ function logsPath(job, filter, place) {
 }
 
 /** The request with which the tab opens. */
-export const newestLinesPath = (job) => logsPath(job, { rank: "", attempt: "", level: "", grep: "" }, {});
+export const newestLinesPath = (job, choices) => logsPath(job, { rank: "", attempt: "", level: "", grep: "", ...choices }, {});
 
 /**
  * Loads the lines for a filter, then polls for new ones. Loaded lines stay visible if a poll fails.
