@@ -94,6 +94,7 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "goodput": goodput(job, now, Pauses(reports.standstill, reports.save_seconds)),
         "spent": time_by_cause(job, now, Pauses(reports.standstill, reports.save_seconds)),
         **overdue_view(job, now, reports.standstill),
+        "no_contact": None,  # the coordinator fills it in
         "metrics": {name: _json_safe(value) for name, value in reports.metrics.items()},
         "warnings": list(reports.warnings[:_MOST_TEXTS]),
         "left_behind": list(reports.left_behind[:_MOST_TEXTS]),

@@ -11,7 +11,8 @@ _Progress = TypeVar("_Progress", bound=JobProgress)
 def show_no_contact(progress: _Progress) -> _Progress:
     """Return a copy for display, in which such a job is UNKNOWN, and its reason names the nodes."""
     shown = progress.copy()
-    silent = progress.get("no_contact")
+    known: JobProgress = progress
+    silent = known.get("no_contact")
     if progress["state"] != "RUNNING" or not silent:
         return shown
 
