@@ -27,9 +27,11 @@ with without_script_dir():
     from typing import Any, Final
 
     from zrun.core import env
+    from zrun.core.hooks import imported_copies
     from zrun.core.host.procfs import read_or_empty
     from zrun.core.ipc import descriptors as inherited
     from zrun.core.run_dir import ANY_NODE_RANK, LEFT_OUT_MODULES, NO_PRELOAD, WANTED
+    from zrun.watch.rank.context import RankContext
     from zrun.worker import bootstrap
     from zrun.worker.startup import frozen_heap, import_record, store_host
     from zrun.worker.startup.pace import Pacer, hears_within
@@ -100,6 +102,7 @@ def _preload(node_dir: Path, shim_socket: socket.socket, flags: set[str]) -> Pre
     with without_script_dir():
         preload.load(left_out, same_rank=not is_spare and record == own_record, must_stop=delays_other_nodes)
         warm_compiler()
+    imported_copies.make_index()
     gc.collect()  # otherwise the imports make a full collection due during the script's set-up
     frozen_heap.freeze()
     gc.enable()
@@ -129,9 +132,13 @@ def _activate(descriptors: list[int], preload: Preload) -> None:
         os.chdir(workdir)
         os.execve(sys.executable, [sys.executable, "-m", "zrun.worker", *config["argv"]], config["env"])  # noqa: S606
 
+    def hide_preloaded(rank: RankContext) -> bool:
+        """Just before the script starts, take the preloaded modules out of sys.modules until it imports them."""
+        imported_copies.drop_index()
+        return preload.hide(rank, start_over)
+
     sys.argv[:] = [sys.argv[0], *config["argv"]]
-    # Just before the script starts, `hide` takes the preloaded modules out of sys.modules until it imports them.
-    bootstrap.main(config["argv"], lambda rank: preload.hide(rank, start_over))
+    bootstrap.main(config["argv"], hide_preloaded)
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from typing import Any
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.guard import Guard, summarize
-from zrun.core.hooks import audit_events, dynamo, optimizer_steps
+from zrun.core.hooks import audit_events, dynamo, imported_copies, optimizer_steps
 from zrun.core.hooks.layers import Layer
 from zrun.core.hooks.table import ALL, FEATURES, GPU, Feature, Kind
 from zrun.core.hooks.targets import (
@@ -274,12 +274,8 @@ class Patches:
 
     def _replace_imported_copies(self, name: str, original: object, replacement: object) -> None:
         """Replace a function in the modules that have run `from module import name`."""
-        for module_name, module in sys.modules.copy().items():
-            if type(module) is not ModuleType or module.__dict__.get(name) is not original:
-                continue
-            # Built-in modules, such as `posix` behind `os`, keep the original. This slow test comes last.
-            if module_name not in sys.builtin_module_names:
-                self._set(module, name, replacement)
+        for module in imported_copies.find(name, original):
+            self._set(module, name, replacement)
 
     def _set(self, owner: Any, name: str, value: object) -> None:
         """Set an attribute, and record how `remove` can restore it."""
