@@ -68,14 +68,14 @@ SET = "os.environ['LIBRARY_HOME'] = 'here'"
         ("", "sys.path.append('vendor')", [True, False]),
         ("", "sys.modules['flash_attn'] = None", [True, False]),
         ("import ctypes; ctypes.CDLL('libm.so.6')", "", [False, False]),
-        ("", "os.environ['HF_TOKEN'] = 'hidden'", [True, False]),
+        ("", "os.environ['HF_TOKEN'] = 'hf_unguessable'", [True, False]),
     ],
 )
 def test_a_standby_preloads_only_what_the_script_cannot_have_influenced(job, before, between, preloaded):
     assert restart(job, before, between) == preloaded
     assert job.notes("warning") == []
     record = job.folder / "imports-0.json"
-    assert "hidden" not in record.read_text()
+    assert "hf_unguessable" not in record.read_text()
     assert record.stat().st_mode & 0o777 == 0o600
 
 

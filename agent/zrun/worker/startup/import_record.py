@@ -66,7 +66,7 @@ class Import:
 class ImportRecord:
     imports: list[Import] = field(default_factory=list)
     zrun_modules: list[str] = field(default_factory=list)
-    """What zrun loaded meanwhile, to instrument those imports."""
+    """What zrun loaded to start the rank, and to instrument those imports."""
     variables: Variables | None = None
     """The changes to the environment up to the first step, without secrets. None if no step has completed."""
 
@@ -158,7 +158,7 @@ class ImportRecorder:
         self._path = path
         self._state = ProcessState(own_modules.script_dir())
         self._imports: list[_SeenImport] = []
-        self._zrun_modules: list[str] = []
+        self._zrun_modules = [name for name in sys.modules.copy() if name.startswith("zrun.")]
         self._written_count = 0
         self._written_at = time.monotonic()
         self._done = False

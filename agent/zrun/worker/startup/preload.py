@@ -79,15 +79,21 @@ class Preload:
 
         self._import_libraries(record.imports, state, left_out, same_rank=same_rank, must_stop=must_stop)
         if "torch" in sys.modules:
-            for name in record.zrun_modules:  # what zrun had loaded to attach its hooks
-                if not name.startswith("zrun.integrations"):  # these would import their frameworks
-                    self._import(name)
+            self._import_zrun(record.zrun_modules)
 
         # Note what the libraries have added to sys.path and sys.meta_path, so that `hide` can take it out too.
         self._effects.paths = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
         self._effects.finders = [
             (index, finder) for index, finder in enumerate(sys.meta_path) if finder not in initial_finders
         ]
+
+    def _import_zrun(self, recorded: list[str]) -> None:
+        """Import what zrun had loaded to start the rank and to attach its hooks, and what a restart needs besides."""
+        for_restart = ["zrun.worker.startup.resume_seeds"] if "zrun.restart" in recorded else []
+        for name in (*recorded, *for_restart):
+            # The integrations would import their frameworks.
+            if name not in sys.modules and not name.startswith("zrun.integrations"):
+                self._import(name)
 
     def _import_libraries(
         self,
