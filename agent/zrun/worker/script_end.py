@@ -55,6 +55,8 @@ class ExitFlags:
         # Python releases the handlers once all have run, also those that a standby's imports registered before zrun's.
         if not self._rank.is_forked_child and not self._survives_sigterm and not open_files.may_be_incomplete():
             self._rank.raise_flag(Flag.EXIT_HANDLERS_DONE)
+            if self._rank.event_writer is not None:
+                self._rank.event_writer.wake_agent()  # a restart may be waiting for nothing but this flag
 
 
 def report_finished(rank: RankContext, error: BaseException | None = None) -> None:

@@ -193,7 +193,8 @@ async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
     size_before = _size(target.dump_file)
     # The watcher answers DUMP_SIGNAL with all threads' stacks, but needs the GIL for that. faulthandler answers
     # STUCK_SIGNAL without the GIL, with the stack of the interrupted thread alone.
-    if not syscalls.send(proc.pid, STUCK_SIGNAL if _is_gil_blocked(target.worker) else DUMP_SIGNAL, proc.started):
+    asks_watcher = not _is_gil_blocked(target.worker)
+    if not syscalls.send(proc.pid, DUMP_SIGNAL if asks_watcher else STUCK_SIGNAL, proc.started):
         return ""
 
     began = grew_at = time.monotonic()
@@ -206,6 +207,9 @@ async def _request_dump(target: DumpTarget, proc: procfs.Proc) -> str:
         if (new_size := _size(target.dump_file)) != size:
             size = new_size
             grew_at = time.monotonic()
+        # An exit handler ends the watcher, so it has by then written all that it ever will.
+        if asks_watcher and Flag.EXIT_HANDLERS_DONE in target.worker.flags:
+            break
 
     if size == size_before:
         return ""
