@@ -180,7 +180,8 @@ class Agent:
                 if self._is_steady():
                     await self._client.wait_for_change(STEADY_POLL_S)
                 else:
-                    await asyncio.sleep(POLL_S)
+                    now = time.monotonic()
+                    await asyncio.sleep(min([POLL_S, *(job.next_poll_at - now for job in self._jobs.values())]))
         finally:
             await asyncio.gather(*(job.close() for job in self._jobs.values()))
             background = [self._connection_task, hardware, *self._replies.node_checks]

@@ -3,10 +3,11 @@
 A rank's events and its exit wake the agent at once in any case. Only what it learns from heartbeats can come later.
 """
 
+import math
 from typing import Final
 
 from zrun.agent.decisions.rank import WorkerRecord
-from zrun.agent.decisions.state import NodeState
+from zrun.agent.decisions.state import KILLED_SETTLE_S, MIN_SETTLE_S, SETTLE_S, NodeState
 from zrun.agent.decisions.stop import wanted_ending
 from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.report import Doing
@@ -39,6 +40,18 @@ def _is_training(worker: WorkerRecord, now: float) -> bool:
     if heartbeat is None or not worker.alive or worker.in_flight_error is not None or heartbeat.flags & _ENDING:
         return False
     return heartbeat.completed_step > 0 and now - heartbeat.progress_at <= heartbeat.step_s + STEADY_POLL_S
+
+
+def next_poll_at(state: NodeState, deadline: float | None, polled_at: float) -> float:
+    """Return when a job that is not steady needs its next poll at the latest, or infinity if nothing falls due.
+
+    `deadline` is the machine's. A time that the poll at `polled_at` has already seen pass does not count.
+    """
+    times = [] if deadline is None else [deadline]
+    failed_at = state.record.failed_at
+    if failed_at is not None and not state.are_failures_settled:
+        times += [failed_at + wait_s for wait_s in (KILLED_SETTLE_S, MIN_SETTLE_S, SETTLE_S)]
+    return min((at for at in times if at > polled_at), default=math.inf)
 
 
 def has_ample_lease(quiet_s: float, lease_s: float) -> bool:

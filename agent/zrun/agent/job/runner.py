@@ -116,6 +116,10 @@ class JobRunner(Job):
             return False
         return pace.is_steady(self.machine.state) and self.machine.deadline() is None
 
+    @property
+    def next_poll_at(self) -> float:
+        return pace.next_poll_at(self.machine.state, self.machine.deadline(), self._polled_at)
+
     def _poll_early_if_steady(self) -> None:
         """Poll a steady job ahead of time, because a report or the choice of a stop step needs recent heartbeats."""
         if time.monotonic() > self._polled_at + pace.POLL_S and self.is_steady:
