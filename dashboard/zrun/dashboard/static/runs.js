@@ -11,8 +11,9 @@ export const EXACT_STEPS = 2000; // about as many as a chart has pixels
 /**
  * The newest response from `path`, or null. It is requested again while `version` changes, and once more, because the
  * run's files lag behind its series. Without a version, or after a failure that may pass, it is requested again and again.
+ * While a new path loads, the last response stays if it has the same `subject`.
  */
-function usePolled(path, version) {
+function usePolled(path, version, subject = path) {
   const [latest, setLatest] = useState(null);
   const wanted = useRef();
   wanted.current = version;
@@ -25,7 +26,7 @@ function usePolled(path, version) {
         const response = await get(path);
         if (isCancelled) return;
         loaded = [...loaded, response.away || response.old ? null : asked].slice(-2);
-        setLatest({ path, response });
+        setLatest({ subject, response });
       }
       timer = setTimeout(load, REFRESH_MS);
     };
@@ -35,7 +36,7 @@ function usePolled(path, version) {
       clearTimeout(timer);
     };
   }, [path]);
-  return path && latest?.path === path ? latest.response : null;
+  return path && latest?.subject === subject ? latest.response : null;
 }
 
 /** { series, history, failure } of another job. Each is missing until it is known. */
@@ -66,14 +67,14 @@ export function useExactPoints(series, chart, points, range) {
   const first = Math.max(0, Math.floor(Math.max(from, near[0]?.since ?? near[0]?.x) / 100) * 100 - 100);
   const last = Math.ceil(Math.min(to, near.at(-1)?.x) / 100) * 100 + 100;
   const path = isAveraged && fits && `${jobPath(series.job, "/values")}?${new URLSearchParams({ metric: chart.name, first, last })}`;
-  const response = usePolled(path, `${near.at(-1)?.attempt} ${near.at(-1)?.step}`);
+  const response = usePolled(path, `${near.at(-1)?.attempt} ${near.at(-1)?.step}`, `${series?.job} ${chart?.name}`);
   if (!response?.value) return { points, failure: response };
-  return { points: withValues(points, response.value.columns, chart.name, first, last), failure: null };
+  return { points: withValues(points, response.value.columns, chart.name), failure: null };
 }
 
 /** Where a run has no records, as before an upgrade or a moment after a step, its averages stay. */
-function withValues(points, columns, name, first, last) {
-  const values = pointsOf({ ...columns, at_s: [] }, name, true).filter(({ x }) => x >= first && x <= last);
+function withValues(points, columns, name) {
+  const values = pointsOf({ ...columns, at_s: [] }, name, true);
   // An attempt that went back to before the range has discarded these steps, even if it has not reached them again.
   const kept = values.filter((value) => value.x <= points.at(-1).x && !points.some((point) => point.attempt > value.attempt && point.x <= value.x));
   if (!kept.length) return points;
