@@ -93,6 +93,7 @@ def test_every_operation_returns_its_declared_model(show, client):
     assert client.call("get", f"{JOB}/checkpoints").json()["checkpoints"]
     assert client.call("get", f"{JOB}/logs", params={"follow": True}).json()["cursor"]
     assert client.call("get", f"{JOB}/logs", params={"tail": -1}).status_code == 422
+    client.call("get", f"{JOB}/values", params={"metric": "loss", "first": 1, "last": 40})
     client.read_stream("/api/stream", "JobStatus")
     client.read_stream("/api/stream/page", "JobHistory", "LiveUpdate")
     client.call("post", "/api/nodes/check")
