@@ -48,7 +48,7 @@ def test_quarantine_outlives_the_job_and_the_coordinator(sim):
     sim.coordinator_begins()
     later = sim.submit("later", 3)
     sim.passes(15.0)
-    assert "n2: quarantined after a hardware fault" in later.state.reason
+    assert "n2 is quarantined after a hardware fault" in later.state.reason
     assert b'zrun_node_quarantined{node="n2"} 1.0' in Metrics(sim.cluster).text()
 
 
@@ -79,7 +79,7 @@ def test_three_losses_quarantine_a_node_although_a_peer_crashes_first(sim):
         sim.passes(40.0)
         sim.nodes["n2"].comes_back(rebooted=True)
         sim.passes(5.0)
-    assert "n2: quarantined after 3 faults" in job.state.reason
+    assert "n2 is quarantined after 3 faults" in job.state.reason
 
 
 def record_checks(sim, monkeypatch):

@@ -38,7 +38,7 @@ def test_jobs_share_a_nodes_gpus_and_the_others_queue_in_order(
     first, second, third, fourth = jobs
     assert running(one, first, kit).devices == (0, 1, 2, 3)
     assert running(one, second, kit).devices == (4, 5, 6)
-    kit.eventually(lambda: "n1: 1 of 8 GPUs free, 2 requested" in state(served, third)[1], "the reason")
+    kit.eventually(lambda: "n1 has 1 of 8 GPUs free, 2 requested" in state(served, third)[1], "the reason")
     assert state(served, third)[0] == "PENDING"
     [node] = served.get("/api/nodes")["nodes"]
     assert (node["state"], node["jobs"]) == ("ok", [first, second])

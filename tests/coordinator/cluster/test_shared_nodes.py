@@ -83,7 +83,7 @@ def test_a_resumed_job_does_not_start_on_a_node_that_another_job_uses(two: Simul
     two.tell(first, "resume")
     two.passes(3.0)
     assert first.state.state is JobState.PENDING
-    assert "has exclusive use" in first.state.reason
+    assert "n1 is in use by second-0001" in first.state.reason
     two.nodes["n2"].finishes(next(job.id for job in others if two.on(job) == ["n2"]))
     two.passes(3.0)
     assert two.on(first) == ["n2"]

@@ -24,20 +24,20 @@ def given(found: dict[str, JobAllocation]) -> dict[str, dict[str, Any]]:
 def test_a_job_without_resource_requests_gets_its_nodes_exclusively() -> None:
     found = allocate(nodes("ab"), [claim("one"), claim("two"), claim("three")])
     assert given(found) == {"one": {"a": None}, "two": {"b": None}, "three": {}}
-    assert found["three"].why == "a: one has exclusive use; b: two has exclusive use"
+    assert found["three"].why == "a is in use by one; b is in use by two"
 
 
 def test_two_jobs_share_a_node_and_each_has_gpus_of_its_own() -> None:
     found = allocate(nodes("a"), [claim("one", gpus=4), claim("two", gpus=3), claim("three", gpus=2)])
     assert given(found) == {"one": {"a": (0, 1, 2, 3)}, "two": {"a": (4, 5, 6)}, "three": {}}
-    assert found["three"].why == "a: 1 of 8 GPUs free, 2 requested"
+    assert found["three"].why == "a has 1 of 8 GPUs free, 2 requested"
 
 
 def test_memory_is_counted_and_a_job_that_says_nothing_of_gpus_has_them_all() -> None:
     cpu = nodes("a", gpus=0)
     found = allocate(cpu, [claim("one", memory_gib=40), claim("two", memory_gib=40), claim("three", memory_gib=20)])
     assert given(found) == {"one": {"a": None}, "two": {}, "three": {"a": None}}
-    assert found["two"].why == "a: 4 GiB of memory left, 40 requested"
+    assert found["two"].why == "a has 4 GiB of memory left, 40 requested"
     found = allocate(
         nodes("a"), [claim("one", memory_gib=1), claim("two", memory_gib=1, gpus=0), claim("three", gpus=1)]
     )
@@ -48,7 +48,7 @@ def test_an_earlier_job_is_not_overtaken_on_nodes_that_it_waits_for() -> None:
     running = claim("old", hungry=False, nodes_in_use={"a": None})
     found = allocate(nodes("ab"), [running, claim("big", 2), claim("small")])
     assert given(found) == {"old": {"a": None}, "big": {}, "small": {}}
-    assert found["small"].why == "a: old has exclusive use; b: reserved for big, which was submitted first"
+    assert found["small"].why == "a is in use by old; b is reserved for big, which was submitted first"
 
 
 def test_backfilling_does_not_starve_the_first_job() -> None:
@@ -77,7 +77,7 @@ def test_a_later_job_is_backfilled_if_it_takes_nothing_from_an_earlier_one() -> 
 def test_nobody_waits_for_a_job_that_can_never_fit() -> None:
     found = allocate(nodes("ab"), [claim("huge", 3), claim("greedy", gpus=16), claim("small", 2)])
     assert given(found)["small"] == {"a": None, "b": None}
-    assert found["greedy"].why.startswith("a, b: small has exclusive use")
+    assert found["greedy"].why.startswith("each of a, b is in use by small")
 
 
 def test_a_node_that_is_expected_back_is_waited_for_and_a_closed_one_is_not() -> None:
@@ -85,9 +85,9 @@ def test_a_node_that_is_expected_back_is_waited_for_and_a_closed_one_is_not() ->
     waiting = [claim("big", 2), claim("small")]
     back = NodeCapacity("b", unavailable_reason="not heard since the coordinator began", is_expected_back=True)
     assert given(allocate([*here, back], waiting)) == {"big": {}, "small": {}}
-    closed = allocate([*here, NodeCapacity("b", unavailable_reason="its clock is 40 s ahead")], waiting)
+    closed = allocate([*here, NodeCapacity("b", unavailable_reason="is closed: its clock is 40 s ahead")], waiting)
     assert given(closed) == {"big": {}, "small": {"a": None}}
-    assert "b: its clock is 40 s ahead" in closed["big"].why
+    assert "b is closed: its clock is 40 s ahead" in closed["big"].why
 
 
 def test_the_only_waiting_job_is_offered_all_nodes_so_it_can_report_what_is_missing() -> None:

@@ -6,20 +6,23 @@ It describes each job as a ResourceRequest and each node as a NodeCapacity, and 
 
 import time
 from collections.abc import Generator
+from dataclasses import replace
 from typing import Final
 
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.coordinator.nodes.conditions import Condition, find_fault
 from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
+from zrun.core.strings.formatting import format_list
 from zrun.decisions.events import NodeGone
 from zrun.decisions.job.membership.drain import replacements_wanted
 from zrun.decisions.job.membership.nodes import DEAD, is_member, occupied_nodes, unusable_nodes
-from zrun.decisions.job.membership.placement import check_placement
+from zrun.decisions.job.membership.placement import HOST, check_placement
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.job.relaunch import find_missing_nodes
-from zrun.decisions.scheduling.allocation import JobAllocation, ResourceRequest, allocate
+from zrun.decisions.scheduling.allocation import UNREACHABLE, JobAllocation, ResourceRequest, allocate
 from zrun.decisions.scheduling.capacity import WHOLE_NODE, Devices, NodeCapacity
 from zrun.decisions.transitions import Stage
 
@@ -71,12 +74,41 @@ class Scheduler:
                 )
                 requests = [self._request_of(job) for job in jobs]
                 if any(_needs_allocation(request) for request in requests):
-                    yield allocate(self._capacities(), [*self._requests_of_finished_jobs(), *requests])
+                    yield self._allocate(requests)
         finally:
             self._is_allocating = False
             now = time.monotonic()
             is_large = len(self._cluster.node_table.nodes) > LARGE_CLUSTER_NODES
             self._paused_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
+
+    def _allocate(self, requests: list[ResourceRequest]) -> dict[str, JobAllocation]:
+        nodes = self._cluster.node_table.nodes
+        capacities = self._capacities()
+        all_requests = [*self._requests_of_finished_jobs(), *requests]
+        if not self.is_multi_job:  # the job itself knows all its nodes, and says which it lacks
+            return allocate(capacities, all_requests)
+
+        absent_nodes = sorted(nodes.keys() - {capacity.node for capacity in capacities})
+        allocations = allocate(capacities, all_requests, absent_nodes)
+        for request in requests:
+            if request.is_waiting_for_nodes and (unknown := self._describe_unknown_nodes(request)):
+                allocation = allocations[request.job]
+                allocations[request.job] = replace(allocation, why="; ".join(filter(None, [unknown, allocation.why])))
+        return allocations
+
+    def _describe_unknown_nodes(self, request: ResourceRequest) -> str:
+        """Say so if the job needs nodes that have not joined the cluster."""
+        nodes = self._cluster.node_table.nodes
+        if hosts := self._cluster.jobs[request.job].spec.placement.hosts:
+            labelled_hosts = {entry.report.labels.get(HOST) for entry in nodes.values() if entry.report is not None}
+            missing = [host for host in hosts if host not in nodes and host not in labelled_hosts]
+            if len(hosts) - len(missing) < request.min_nodes and missing:
+                return f"no agent has joined from {format_list(missing, 3)}"
+        if not nodes:
+            return "no node has joined the cluster"
+        if len(nodes) >= request.min_nodes:
+            return ""
+        return f"the cluster has only {len(nodes)} node{'s' if len(nodes) > 1 else ''}"
 
     def _request_of(self, job: JobRecord) -> ResourceRequest:
         """Describe what the job has and wants."""
@@ -161,20 +193,32 @@ class Scheduler:
         """Describe what the node offers, or why no job may start there."""
         if node_entry.report is None:
             return NodeCapacity(
-                node_entry.node, unavailable_reason="no report since the coordinator started", is_expected_back=True
+                node_entry.node,
+                unavailable_reason="has not reported since the coordinator started",
+                is_expected_back=True,
             )
         if not self.is_multi_job:  # the job takes the whole node, so the amounts do not matter
-            return NodeCapacity(
-                node_entry.node, unavailable_reason=absence_reason(node_entry, self._cluster.silence_clock.now)
-            )
+            absence = absence_reason(node_entry, self._cluster.silence_clock.now)
+            return NodeCapacity(node_entry.node, unavailable_reason=absence and f"is unavailable: {absence}")
         vitals = node_entry.vitals
         return NodeCapacity(
             node_entry.node,
             vitals.gpus,
             vitals.memory_bytes,
             vitals.shm_bytes,
-            self._cluster.why_node_unavailable(node_entry),
+            self._describe_obstacle(node_entry),
         )
+
+    def _describe_obstacle(self, node_entry: NodeEntry) -> str:
+        """Say why no job may start on the node, in words that follow its name, or return ""."""
+        if not self._cluster.why_node_unavailable(node_entry):
+            return ""  # this includes a node that has only just disconnected, and may be back at once
+        condition, reason = find_fault(self._cluster, node_entry.node)
+        if condition is Condition.UNREACHABLE:
+            return UNREACHABLE
+        if condition is Condition.LEAVING:
+            return "is shutting down"
+        return f"is {reason}" if condition is Condition.QUARANTINED else f"is closed: {reason}"
 
 
 def _needs_allocation(request: ResourceRequest) -> bool:

@@ -21,7 +21,7 @@ class Condition(StrEnum):
 
 def find_condition(cluster: ClusterState, node: str) -> tuple[Condition, str]:
     """Return the node's condition with its reason, which is empty if the node is OK."""
-    condition, reason = _find_fault(cluster, node)
+    condition, reason = find_fault(cluster, node)
     if node not in cluster.node_registry.drained:
         return condition, reason
     if condition is not Condition.OK:
@@ -31,7 +31,8 @@ def find_condition(cluster: ClusterState, node: str) -> tuple[Condition, str]:
     return Condition.DRAINED, "it takes no new job"
 
 
-def _find_fault(cluster: ClusterState, node: str) -> tuple[Condition, str]:
+def find_fault(cluster: ClusterState, node: str) -> tuple[Condition, str]:
+    """Like `find_condition`, but without regard to a drain."""
     node_entry = cluster.node_table.nodes.get(node)
     if node_entry is None or not node_entry.connected:
         disconnect_reason = node_entry.disconnect_reason if node_entry is not None else ""

@@ -112,7 +112,11 @@ def _wait_for_missing_nodes(context: EventContext, readiness: Readiness) -> None
     may_expire = job.stage is Stage.RETRYING or bool(size_requirement)
     if wait_s is not None and may_expire and SHORTAGE not in job.timers and not readmitting:
         context.set_timer(SHORTAGE, wait_s)
-    context.set_reason("; ".join(filter(None, [readiness.describe_shortage(), size_requirement, job.waits])))
+    if job.shared:
+        clauses = [readiness.describe_queueing(job.waits), size_requirement]
+    else:
+        clauses = [readiness.describe_shortage(), size_requirement, job.waits]
+    context.set_reason("; ".join(filter(None, clauses)))
 
 
 def wait_for_more_nodes(context: EventContext, node_count: int) -> bool:

@@ -15,6 +15,7 @@ from zrun.decisions.scheduling.capacity import Devices, FreeCapacity, NodeCapaci
 from zrun.spec.job import Resources
 
 MAX_REASONS: Final = 4
+UNREACHABLE: Final = "is unreachable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +48,11 @@ class JobAllocation:
     why: str = ""
 
 
-def allocate(capacities: Sequence[NodeCapacity], requests: Sequence[ResourceRequest]) -> dict[str, JobAllocation]:
-    """Return each job's allocation. `requests` must be in submission order."""
-    return _Allocator(capacities, requests).run()
+def allocate(
+    capacities: Sequence[NodeCapacity], requests: Sequence[ResourceRequest], absent_nodes: Sequence[str] = ()
+) -> dict[str, JobAllocation]:
+    """Return each job's allocation. `requests` must be in submission order. `absent_nodes` only explain a wait."""
+    return _Allocator(capacities, requests, absent_nodes).run()
 
 
 class _Allocator:
@@ -60,8 +63,11 @@ class _Allocator:
     for growth and as spares.
     """
 
-    def __init__(self, capacities: Sequence[NodeCapacity], requests: Sequence[ResourceRequest]) -> None:
+    def __init__(
+        self, capacities: Sequence[NodeCapacity], requests: Sequence[ResourceRequest], absent_nodes: Sequence[str]
+    ) -> None:
         self._capacities = capacities
+        self._absent_nodes = absent_nodes
         self._requests = requests
         self._remaining = {capacity.node: FreeCapacity.of(capacity) for capacity in capacities}
         """What is still free on each node."""
@@ -159,13 +165,30 @@ class _Allocator:
                 self._reservation.record_allocation(request, node)
 
     def _explain_wait(self, request: ResourceRequest) -> str:
-        """Explain why suitable nodes are unavailable to the job, grouped by reason."""
-        by_reason: dict[str, list[str]] = {}
+        """Name the nodes that the job lacks, grouped by what keeps it off them. Those that it rules out come last."""
+        obstacles = {node: UNREACHABLE for node in self._absent_nodes if not request.exclusion_reason(node)}
+        ruled_out = {}
         for node, remaining in self._remaining.items():
-            if node not in self._nodes_by_job[request.job] and not request.exclusion_reason(node):
-                by_reason.setdefault(self._obstacle(request, remaining) or "free, but not enough", []).append(node)
-        reasons = [f"{format_list(nodes, 3)}: {why}" for why, nodes in list(by_reason.items())[:MAX_REASONS]]
-        return "; ".join(reasons)
+            if node in self._nodes_by_job[request.job]:
+                continue
+            if exclusion_reason := request.exclusion_reason(node):
+                ruled_out[node] = exclusion_reason
+            else:
+                obstacles[node] = self._obstacle(request, remaining) or "is free"
+
+        by_obstacle: dict[str, list[str]] = {}
+        for node, obstacle in (obstacles | ruled_out).items():
+            by_obstacle.setdefault(obstacle, []).append(node)
+        groups = list(by_obstacle.items())
+        clauses = [f"{_name_nodes(nodes)} {obstacle}" for obstacle, nodes in groups[:MAX_REASONS]]
+        if unnamed := sum(len(nodes) for _, nodes in groups[MAX_REASONS:]):
+            clauses.append(f"see `zrun ls --nodes` for {unnamed} more")
+        return "; ".join(clauses)
+
+
+def _name_nodes(nodes: Sequence[str]) -> str:
+    """Name the nodes as the subject of a verb in the singular."""
+    return nodes[0] if len(nodes) == 1 else f"each of {format_list(sorted(nodes), 3)}"
 
 
 class _Reservation:
@@ -222,7 +245,7 @@ class _Reservation:
         """Return why this request may not take the node, or "" if it may."""
         if request.job == self._waiting.job:
             return ""
-        reason = f"reserved for {self._waiting.job}, which was submitted first"
+        reason = f"is reserved for {self._waiting.job}, which was submitted first"
         if node in self._awaited:
             return reason
         has_nodes_to_spare = len(self._still_fitting) > self._waiting.min_nodes

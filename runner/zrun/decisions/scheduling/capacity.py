@@ -25,7 +25,7 @@ class NodeCapacity:
     memory_bytes: int = 0
     shm_bytes: int = 0
     unavailable_reason: str = ""
-    """Empty if jobs may start on the node now."""
+    """Words that follow the node's name, such as "is unreachable". Empty if jobs may start there now."""
     is_expected_back: bool = False
     """The node is only briefly unavailable, so it may still be reserved for a waiting job."""
 
@@ -47,14 +47,14 @@ class FreeCapacity:
         return cls(capacity, list(range(capacity.gpus)), capacity.memory_bytes, capacity.shm_bytes)
 
     def describe_shortage(self, need: Resources) -> str:
-        """Return why the request does not fit on the node, or "" if it does."""
+        """Return why the request does not fit, in words that follow the node's name, or "" if it does."""
         if self.jobs and (self.is_exclusive or need == WHOLE_NODE):
-            return f"{', '.join(self.jobs)} {'has exclusive use' if self.is_exclusive else 'is using it'}"
+            return f"is in use by {', '.join(self.jobs)}"
 
         shortages: list[str] = []
         # Without `resources.gpus`, the job needs all of the node's GPUs.
         if need.gpus is None and len(self.free_gpus) < self.capacity.gpus:
-            shortages.append(f"{', '.join(self.jobs)} holds GPUs on this node, and resources.gpus is not set")
+            shortages.append(f"GPUs in use by {', '.join(self.jobs)}, and resources.gpus is not set")
         elif need.gpus is not None and need.gpus > len(self.free_gpus):
             shortages.append(f"{len(self.free_gpus)} of {self.capacity.gpus} GPUs free, {need.gpus} requested")
 
@@ -64,7 +64,7 @@ class FreeCapacity:
         ):
             if requested and total and requested > left:
                 shortages.append(f"{left / GIB:.4g} GiB of {name} left, {requested / GIB:.4g} requested")
-        return "; ".join(shortages)
+        return f"has {', and '.join(shortages)}" if shortages else ""
 
     def take(self, job: str, need: Resources, devices: Devices = None) -> Devices:
         """Allocate resources to a job and return its GPUs, or None for all. A running job passes its `devices`."""

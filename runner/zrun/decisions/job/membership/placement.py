@@ -47,6 +47,8 @@ class Readiness:
         self.strays: set[str] = set()
         """The nodes that still run an attempt that has ended."""
         self.excluded: set[str] = set()
+        self._offered: set[str] = set()
+        """The nodes that are in contact, and that the scheduler has not taken away."""
         self.positions: dict[str, int] = {}
         """The order in which the nodes have joined."""
         self._obstacles: dict[str, str] = {}
@@ -66,13 +68,15 @@ class Readiness:
         else:
             self.healthy.add(node.name)
 
+        if node.fresh and not node.gone and not node.silent:
+            self._offered.add(node.name)
         if is_stray(node):
             self.strays.add(node.name)
         if node.excluded:
             self.excluded.add(node.name)
 
     def _forget(self, name: str) -> None:
-        for names in (self.healthy, self.unhealthy, self.strays, self.excluded):
+        for names in (self.healthy, self.unhealthy, self.strays, self.excluded, self._offered):
             names.discard(name)
         if obstacle := self._obstacles.pop(name, ""):
             self._obstacle_counts[obstacle] -= 1
@@ -97,6 +101,20 @@ class Readiness:
         lack = need - have
         text = f"waiting for {lack} more node{'s' if lack > 1 else ''}: {have} of {need} ready"
         return f"{text} ({self._describe_obstacles()})" if self._obstacles else f"{text}, no other node is registered"
+
+    def describe_queueing(self, waits: str) -> str:
+        """Describe the shortage on a standing cluster. `waits` is the scheduler's account of the nodes it withholds."""
+        have = len(self.healthy) + len(self.unhealthy)
+        need = self.spec.nodes_min
+        if have:
+            text = f"waiting for {need - have} more node{'s' if need - have > 1 else ''} ({have} of {need} ready)"
+        else:
+            text = "waiting for a node" if need == 1 else f"waiting for {need} nodes"
+
+        # What the job has last heard of a node that it is not offered may be out of date.
+        names = sorted(self._obstacles.keys() & self._offered)[:MAX_NAMED_NODES]
+        obstacles = "; ".join(filter(None, [*(f"{name} {self._obstacles[name]}" for name in names), waits]))
+        return f"{text}: {obstacles}" if obstacles else text
 
     def _describe_obstacles(self) -> str:
         """Name each ineligible node with its obstacle. If they are many, count the most common obstacles instead."""
