@@ -202,7 +202,11 @@ def test_coordinator_and_agent_as_process_1_end_by_term_and_the_agent_saves_befo
     job.until("step 5", lambda: "step 5 " in job.output())
     node.signal(signal.SIGTERM)
     assert node.end() == 0, node.text
-    assert job.finish() == 105, job.story()
+    job.until("the wait for its node", lambda: "is unreachable" in job.verdict["reason"])
+    stop = [*ZRUN, "stop", "--coordinator", address, job.verdict["job"]]
+    subprocess.run(stop, env=job.env, check=True, timeout=60)
+    job.finish()
+    assert job.verdict["state"] == "STOPPED", job.story()
     assert job.verdict["attempts"][0]["last_step"] == max(c["step"] for c in job.verdict["checkpoints"])
     head.signal(signal.SIGTERM)
     assert head.end() == 0, head.text

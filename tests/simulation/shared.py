@@ -27,8 +27,8 @@ from zrun.core.ipc.rows import RankRow, RowFlag, pack_rows
 from zrun.decisions.events import Command, Event, Submitted
 from zrun.spec.job import JobSpec, Resources, spec_to_dict
 from zrun.wire.frames import encode
-from zrun.wire.order import JobOrder, LaunchPlan, Lease
-from zrun.wire.report import Doing, Hello, JobReport, NodeReport, Vitals
+from zrun.wire.order import Examine, JobOrder, LaunchPlan, Lease
+from zrun.wire.report import Doing, Examined, Hello, JobReport, NodeReport, Vitals
 
 LEASE_S = 2.4
 """Agents decide a little before theirs is over."""
@@ -62,6 +62,9 @@ class Node:
         self.more: dict[str, Any] = {}
         self.says: dict[str, dict[str, Any]] = {}
         self.obeys = True
+        self.stamps: dict[str, str] | None = {}
+        """Of the files that it sees otherwise than all nodes do. None: its storage does not answer."""
+        self.file_checks: list[Examine] = []
         self.heard = self.on = False
         """`heard`: its frames come through."""
         self.acked_at = 0.0
@@ -76,8 +79,10 @@ class Node:
         self.link = register_connection(self.sim.cluster, Hello(1, self.name, f"{self.name}-{self.lives}", "test"))
         self.link.send = lambda message: self.receive(message)  # noqa: PLW0108 - tests replace the method
 
-    def receive(self, _message: object) -> None:
+    def receive(self, message: object) -> None:
         """Orders are looked up in the book instead."""
+        if isinstance(message, Examine) and message.present and self.heard:
+            self.file_checks.append(message)
 
     def cut(self, *, noticed: bool) -> None:
         """Nothing goes through any more; `noticed`: its connection ends."""
@@ -99,6 +104,10 @@ class Node:
                 for job in [job for job, plan in self.plans.items() if plan.lease is not Lease.NONE]:
                     self._idle(job, self.plans[job].attempt)
             return
+        while self.file_checks and self.stamps is not None:
+            check = self.file_checks.pop(0)
+            stamps = {path: self.stamps.get(path, "shared") for path in (*check.present, *check.identical)}
+            handle_frame(self.sim.cluster, self.link, encode(Examined(check.number, stamps, 0.0)))
         book = self.sim.cluster.order_book.nodes.get(self.name)
         orders = dict(book.jobs) if book is not None and book.boot == self.link.boot else {}
         for job, order in orders.items() if self.obeys else ():

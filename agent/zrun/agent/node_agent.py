@@ -242,7 +242,9 @@ class Agent:
             return True
         # Another node may still have to fetch a snapshot from this one, in order to write it to disk.
         has_needed_snapshot = any(is_snapshot_needed(job.machine.state) for job in self._jobs.values())
-        if has_needed_snapshot and not self._gave_up_on_coordinator:
+        # A job that moves to another node still has to learn which files this one sees.
+        is_handing_over = any(order.hand_over for order in self._orders.values())
+        if (has_needed_snapshot or is_handing_over) and not self._gave_up_on_coordinator:
             return False
         if self._client.connected and time.monotonic() < self._exit_code_deadline:
             return False
@@ -432,9 +434,11 @@ class Agent:
             case Stacks(job, into, ProfileRequest() as request) if job in self._jobs:
                 self._spawn(record_profile(self._jobs[job], request, into, partial(self._replies.send_profile, job)))
 
-            # Examine asks either for a node check, which tests the GPUs and the network, or for `zrun doctor`'s facts.
+            # Examine asks for a check of the GPUs and the network, for files' stamps, or for `zrun doctor`'s facts.
             case Examine(check=check) if check is not None:
                 self._replies.start_node_check(message, check.job)
+            case Examine(present=present) if present:
+                self._replies.start_file_check(message)
             case Examine():
                 self._spawn(self._replies.probe(message))
 

@@ -1,4 +1,4 @@
-"""Answers the coordinator's requests for a profile, a job's secrets, a node check or `zrun doctor`'s facts."""
+"""Answers the coordinator's requests for a profile, a job's secrets, a node or file check, or `zrun doctor`'s facts."""
 
 import asyncio
 import time
@@ -8,10 +8,12 @@ from typing import Any
 
 from structlog.typing import FilteringBoundLogger
 
+from zrun.agent.host.file_stamps import stamp_paths
 from zrun.agent.job.runner import JobRunner
 from zrun.agent.launch.node_check import run_check
 from zrun.agent.launch.probe import probe_node
 from zrun.core import env
+from zrun.core.host.storage_thread import StorageThread
 from zrun.core.interpreters import default_python
 from zrun.wire.order import Examine
 from zrun.wire.profile import Profile, Profiled
@@ -56,6 +58,18 @@ class Replies:
         facts = await asyncio.to_thread(probe_node, python, workdir, request.folder)
         self._unsent.append(Examined(request.number, facts, time.time()))
         self._request_report()
+
+    def start_file_check(self, request: Examine) -> None:
+        """Stamp the paths on a thread of their own, so that stalled storage delays neither others nor the exit."""
+
+        def reply(stamps: asyncio.Future[dict[str, str]]) -> None:
+            self._unsent.append(Examined(request.number, stamps.result(), time.time()))
+            self._request_report()
+
+        thread = StorageThread()
+        work = thread.start(lambda: stamp_paths(request.present, request.identical))
+        thread.close()
+        asyncio.wrap_future(work).add_done_callback(reply)
 
     def start_node_check(self, request: Examine, job_id: str) -> None:
         """Begin to test the node's GPUs and network."""

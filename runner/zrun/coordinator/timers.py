@@ -119,6 +119,8 @@ class Sweep:
             cluster.emit(name, checked)
         for name, failed in cluster.node_checks.poll_spares():
             cluster.emit(name, failed)
+        for name, seen in cluster.file_checks.poll():
+            cluster.emit(name, seen)
 
     def fire_timers(self) -> None:
         """Emit TimerFired for every job whose state machine has passed a deadline."""

@@ -114,6 +114,8 @@ class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
     """What its ranks do in the script's own cleanup."""
     cleanup_cut: str = ""
     """The warning, if its agent has ended that cleanup in `attempt`."""
+    hands_over: bool = False
+    """It is leaving, and would stay while a one-node job moves to another node. False up to release 0.10.0."""
 
 
 class NodeGone(_Event, frozen=True, tag="NodeGone"):
@@ -528,6 +530,16 @@ class NodesChecked(_Event, frozen=True, tag="NodesChecked"):
     slow: dict[str, str] = {}
 
 
+class FilesSeen(_Event, frozen=True, tag="FilesSeen"):
+    """What a node sees of the files of a job whose only node has left `attempt`; see job/membership/relocation.py."""
+
+    node: str
+    boot: str
+    attempt: int
+    stamps: dict[str, str]
+    """By path, a text that identifies the file's version, or "" if the node cannot read it."""
+
+
 class SparesFailed(_Event, frozen=True, tag="SparesFailed"):
     """The periodic node check of the spares found faulty ones. `faulty` maps them to their problems."""
 
@@ -578,6 +590,7 @@ Event = (
     | BadLossReported
     | FindingReported
     | NodesChecked
+    | FilesSeen
     | SparesFailed
     | StragglersChanged
 )

@@ -222,6 +222,8 @@ class JobOrder(msgspec.Struct, frozen=True):
     """With `ending` or `release`: once the ranks have gone, put back the files that they have replaced or deleted."""
     undo_unless_resumed: bool = False
     """With `ending`: the same for a restart after a late error, unless the script has loaded a save."""
+    hand_over: bool = False
+    """For a node that is leaving: stay, because the job moves, and will ask for the node's snapshot and files."""
 
     def with_peers(self, peers: list[Peer]) -> "JobOrder":
         """Return a copy whose `run`, if it has one, lists these peers."""
@@ -342,6 +344,9 @@ class Examine(msgspec.Struct, frozen=True, tag="examine", tag_field="t"):
     folder: str = ""
     check: PairCheck | None = None
     """Run this node check instead of the diagnostics."""
+    present: tuple[str, ...] = ()
+    identical: tuple[str, ...] = ()
+    """With `present`: stamp these paths instead (agent/host/file_stamps.py), and reply with that as the facts."""
 
 
 class Goodbye(msgspec.Struct, frozen=True, tag="goodbye", tag_field="t"):

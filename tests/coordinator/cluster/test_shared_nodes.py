@@ -9,7 +9,7 @@ from tests.simulation.shared import SimulatedCluster
 
 from zrun.core.states import JobState
 from zrun.decisions.events import CheckpointCommitted
-from zrun.spec.job import Resources
+from zrun.spec.job import Resources, Restart
 from zrun.wire.report import Doing
 
 
@@ -172,7 +172,7 @@ def test_a_job_is_not_given_a_node_that_is_about_to_leave_while_another_one_is_f
 def test_a_preempted_job_that_is_resumed_continues_elsewhere_while_its_old_node_still_leaves(
     two: SimulatedCluster,
 ) -> None:
-    job = two.submit("toy")
+    job = two.submit("toy", restart=Restart(max_restarts=0))
     two.passes(3.0)
     two.nodes["n1"].more = {"leaving_in_s": 500.0}
     two.passes(3.0)

@@ -279,9 +279,10 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
         case Secrets():
             _take_secrets(cluster, link, message)
         case Examined():
-            # The answer belongs to `zrun doctor` or to a node check. Each ignores what it has not asked for.
+            # The answer belongs to `zrun doctor`, a node check or a file check. Each ignores what it has not asked for.
             cluster.on_examined(link.node, message)
             cluster.node_checks.take(link.node, message)
+            cluster.file_checks.take(link.node, message)
         case Profiled(name, profile):
             # The answer replaces the pending request, but only if it comes from the node that was asked.
             request = cluster.jobs[name].profiles.get(profile.name) if name in cluster.jobs else None

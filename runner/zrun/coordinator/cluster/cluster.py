@@ -24,6 +24,7 @@ from zrun.coordinator.jobs.writer import FileWriter
 from zrun.coordinator.nodes import eligibility
 from zrun.coordinator.nodes.checks import NodeChecks
 from zrun.coordinator.nodes.event_summary import Assignment
+from zrun.coordinator.nodes.file_checks import FileChecks
 from zrun.coordinator.nodes.orders import Link, PeerKeys
 from zrun.coordinator.nodes.reports import derive_events
 from zrun.coordinator.nodes.table import NodeEntry
@@ -63,6 +64,7 @@ class Cluster(ClusterState):
         self.on_examined: Callable[[str, Examined], None] = lambda _node, _result: None
         """Receives each agent's answer to a request for diagnostics. api/diagnostics.py sets it."""
         self.node_checks = NodeChecks(self)
+        self.file_checks = FileChecks(self)
 
         dispatcher = Dispatcher(self)
         self.send_order = dispatcher.send_order

@@ -34,6 +34,7 @@ from zrun.decisions.actions import (
 from zrun.decisions.events import (
     Command,
     Event,
+    FilesSeen,
     JoinAllowed,
     NodeCleared,
     NodeDrained,
@@ -195,7 +196,7 @@ class EventPipeline:
             previous_stage = job.state.stage
             actions = job.handle(entry)
             decisions.append((job, actions))
-            affects_allocation = isinstance(entry.event, Submitted | NodeHeard | NodeGone | NodeSilent)
+            affects_allocation = isinstance(entry.event, Submitted | NodeHeard | NodeGone | NodeSilent | FilesSeen)
             if affects_allocation or previous_stage is not job.state.stage:
                 self._scheduler.mark_outdated()
             self._state.update_live(job)

@@ -16,6 +16,7 @@ from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.events import NodeGone
+from zrun.decisions.job.membership import relocation
 from zrun.decisions.job.membership.drain import replacements_wanted
 from zrun.decisions.job.membership.nodes import DEAD, is_member, occupied_nodes, unusable_nodes
 from zrun.decisions.job.membership.placement import HOST, check_placement
@@ -153,7 +154,8 @@ class Scheduler:
             quarantine_reason := self._cluster.node_registry.quarantine_reason(node, self._cluster.clock.now())
         ):
             return quarantine_reason
-        return check_placement(node, node_entry.report, job.spec) if node_entry.report is not None else ""
+        ruled_out = check_placement(node, node_entry.report, job.spec) if node_entry.report is not None else ""
+        return ruled_out or relocation.find_obstacle(job.state, node, node_entry.boot)
 
     def _requests_of_finished_jobs(self) -> list[ResourceRequest]:
         """Return requests for finished jobs that still have processes on some node."""

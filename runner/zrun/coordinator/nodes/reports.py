@@ -119,6 +119,7 @@ def _node_heard_event(job: str, node_entry: NodeEntry, report: JobReport, device
         persisted=report.persisted,
         disposable=tuple(report.disposable[:MAX_FILES]),
         restored=(report.resumed_step, report.resumed_tier) if report.resumed_step else None,
+        hands_over=node_entry.report is not None and node_entry.report.leaving_in_s is not None,
     )
 
 

@@ -60,6 +60,7 @@ from zrun.decisions.events import (
     DurationOver,
     Event,
     FactsRestored,
+    FilesSeen,
     FindingReported,
     JoinAllowed,
     LeasesExtended,
@@ -105,7 +106,7 @@ from zrun.decisions.job.common_step import negotiate_common_step
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.findings import handle_finding
 from zrun.decisions.job.incidents import evidence, suspicions
-from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes, reports, silence
+from zrun.decisions.job.membership import drain, exclusion, node_faults, nodes, relocation, reports, silence
 from zrun.decisions.job.membership.placement import Readiness, choose_spares, find_available_nodes
 from zrun.decisions.job.membership.size import required_nodes
 from zrun.decisions.job.orders import DesiredStateKey, send_desired_states
@@ -258,6 +259,8 @@ def _dispatch(context: EventContext, event: Event) -> str:
             node_faults.handle_start_checked(context, event)
         case NodesChecked():
             node_faults.handle_nodes_checked(context, event)
+        case FilesSeen():
+            relocation.handle_files_seen(context.job, event)
         case SparesFailed():
             node_faults.handle_spares_failed(context, event)
         case StragglersChanged():
@@ -297,7 +300,7 @@ def _handle_report(context: EventContext, event: NodeHeard) -> str:
         context.readiness.update(node)
     faults.check_member(context, node)
     running.track_setup(context, node)
-    handle_termination_notice(context, node, term_seen=event.term_seen)
+    handle_termination_notice(context, node, term_seen=event.term_seen, hands_over=event.hands_over)
     return event.node
 
 

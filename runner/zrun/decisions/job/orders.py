@@ -25,6 +25,7 @@ from zrun.decisions.actions import SendDesiredState
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.launch_plan import build_launch_plan, build_spare_plan
 from zrun.decisions.job.membership.node_faults import nodes_under_start_check
+from zrun.decisions.job.membership.nodes import is_member
 from zrun.decisions.job.persist import is_writer, should_write_early
 from zrun.decisions.job.recovery.late_errors import is_stopped_undecided
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
@@ -120,6 +121,7 @@ def desired_state_key(job: Job) -> DesiredStateKey:
         is_stopped_undecided(job),
         _standby_nodes(job),
         nodes_under_start_check(job),
+        job.is_handing_over,
     )
     return attempt_fields, job.spec, job.has_ended, job.stage, job.attempt, *requests
 
@@ -133,9 +135,10 @@ def derive_desired_state(job: Job, node: Member) -> JobOrder | None:
     is_job_stopping = job.stage in {Stage.STOPPING, Stage.PERSISTING}
     # A node that is about to shut down is asked to stay, because it may still have to write its snapshot (persist.py).
     stay = is_job_stopping and node.leaving_in_s is not None
-    if order is None or order.stay == stay:
+    hand_over = job.is_handing_over and is_member(job, node.name)
+    if order is None or (order.stay, order.hand_over) == (stay, hand_over):
         return order
-    return replace(order, stay=stay)
+    return replace(order, stay=stay, hand_over=hand_over)
 
 
 def _derive_work(job: Job, node: Member) -> JobOrder | None:

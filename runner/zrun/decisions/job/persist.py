@@ -96,6 +96,11 @@ def _current_write(job: Job) -> SnapshotWrite | None:
     return write
 
 
+def is_writing(job: Job) -> bool:
+    write = _current_write(job)
+    return write is not None and write.result is None
+
+
 def is_writer(job: Job, node: Member) -> bool:
     """Return whether the node has the order to write."""
     write = _current_write(job)

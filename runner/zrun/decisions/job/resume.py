@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from zrun.decisions.events import Command
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.losses import repeat_lifted_step, roll_back
+from zrun.decisions.job.membership import relocation
 from zrun.decisions.job.moved import handle_move
 from zrun.decisions.job.recovery.bad_data import quarantine_suspect_data
 from zrun.decisions.job.state import BudgetUsage
@@ -74,6 +75,7 @@ def _reopen(context: EventContext, who: str) -> None:
         job.attempt_after_fix = job.attempt + 1
     job.spent = BudgetUsage()
     quarantine_suspect_data(context)
+    relocation.end(job)
     job.timed_out = False
     job.ended_at = None
     context.transition(Stage.WAITING, f"resume requested{who}")

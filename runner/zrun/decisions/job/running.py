@@ -16,6 +16,7 @@ from zrun.core.diagnosis.risks import WEIGHTS_DIFFER, describe_checks
 from zrun.core.states import ReasonCode
 from zrun.decisions.events import AttemptStarted, CheckpointsPruned, Suspended
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership import relocation
 from zrun.decisions.job.membership.nodes import all_members_satisfy, is_member, members
 from zrun.decisions.job.progress import adopt_checkpoint, handle_pruned, record_progress, record_step
 from zrun.decisions.job.recovery.lost_work import correct_cost, record_cost_of_stop, record_recovery
@@ -75,6 +76,8 @@ def handle_attempt_started(context: EventContext, event: AttemptStarted) -> None
 
     current.started_at = context.now
     record_start(current, event)
+    if job.relocation is not None and current.number > job.relocation.attempt:
+        relocation.end(job)
     _forget_skipped_checkpoints(context, current)
     _credit_previous_attempt(context, current)
     adopt_checkpoint(context, current)

@@ -11,6 +11,7 @@ from typing import Final
 from zrun.core.states import DIFFERENT_PATHS, REQUESTED, FaultClass, ReasonCode, name_fault
 from zrun.decisions.job import persist
 from zrun.decisions.job.context import EventContext
+from zrun.decisions.job.membership import relocation
 from zrun.decisions.job.membership.addresses import choose_addresses, move_first_node
 from zrun.decisions.job.membership.exclusion import READMIT, schedule_readmission
 from zrun.decisions.job.membership.node_faults import NODE_CHECK, START_CHECK, request_start_check
@@ -35,6 +36,8 @@ BACKOFF = "backoff"
 def try_to_start(context: EventContext) -> None:
     """In WAITING or RETRYING, start the next attempt or report what it is waiting for."""
     job = context.job
+    if relocation.hold_back_start(context):
+        return
     if any(timer in job.timers for timer in (BACKOFF, NODE_CHECK, START_CHECK)):
         return  # the delay before a restart, or a health check of the nodes, is not over yet
 
@@ -53,7 +56,7 @@ def try_to_start(context: EventContext) -> None:
     size = readiness.attempt_size
     if not size:
         # Waiting is pointless if every node has announced its end, as when the whole allocation is preempted.
-        if job.stage is Stage.RETRYING and _are_all_leaving(job):
+        if job.stage is Stage.RETRYING and job.relocation is None and _are_all_leaving(job):
             _end_as_preempted(context, previous_nodes)
         else:
             _wait_for_missing_nodes(context, readiness)
@@ -177,6 +180,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         late_error=None if requested_attempt == number else find_late_error(job),
     )
 
+    relocation.note_start(context, nodes)
     job.attempts.append(record)
     job.pending_stop = job.gather_until = None
     context.cancel_timers(RECONNECT, READMIT, GATHER, SHORTAGE)

@@ -22,7 +22,7 @@ from typing import Any, Final, Literal
 from zrun.core.diagnosis.failure import Failure
 from zrun.core.ids import JobId
 from zrun.core.states import FaultClass, JobState, ReasonCode
-from zrun.decisions.events import RollCalled, ScriptSaved, Suspected
+from zrun.decisions.events import FilesSeen, RollCalled, ScriptSaved, Suspected
 from zrun.decisions.job.block_tally import BlockTally
 from zrun.decisions.root_cause.verdict import Verdict
 from zrun.decisions.scheduling.capacity import Devices
@@ -167,6 +167,8 @@ class Member:
     """Why the job avoids this node; see exclusion.py."""
     hardware_problem: str = ""
     """What its GPUs or health command currently report."""
+    lacks: str = ""
+    """Why the job cannot move there from a node that has left; see relocation.py."""
 
     # The saved work that it holds.
     snapshot: MemoryCopy | None = None
@@ -629,6 +631,19 @@ class StartCheck:
 
 
 @dataclass(slots=True)
+class Relocation:
+    """The agent `boot` on `node`, the only node of `attempt`, has been told to shut down; see relocation.py."""
+
+    node: str
+    boot: str
+    attempt: int
+    stamps: dict[str, str] | None = None
+    """What that agent saw of the job's files once the ranks had gone. None until it has said so."""
+    answers: dict[str, FilesSeen] = field(default_factory=dict)
+    """What the other agents see, by node."""
+
+
+@dataclass(slots=True)
 class Job:
     """The complete state of one job, apart from rank heartbeats."""
 
@@ -734,6 +749,7 @@ class Job:
     snapshot_write: SnapshotWrite | None = None
     persist_requests: int = 0
     """The number of orders to write a snapshot so far, by which an answer is matched to its order."""
+    relocation: Relocation | None = None
 
     # What it is waiting for, and what it holds in reserve.
     waits: str = ""
@@ -780,6 +796,15 @@ class Job:
     @property
     def has_ended(self) -> bool:
         return self.stage in FINAL_STAGES
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether the job still needs the agent of the node that it is moving off, and can reach it."""
+        relocation = self.relocation
+        if relocation is None or relocation.stamps is not None or relocation.attempt != self.attempt or self.has_ended:
+            return False
+        node = self.nodes[relocation.node]
+        return node.boot == relocation.boot and not node.gone and not node.silent
 
     @property
     def latest_attempt(self) -> AttemptRecord | None:

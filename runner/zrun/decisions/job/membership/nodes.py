@@ -121,7 +121,7 @@ def occupied_nodes(job: Job) -> dict[str, Devices]:
 def _nodes_of_attempt(job: Job) -> dict[str, Devices]:
     """The job keeps its nodes while it runs or writes a snapshot to disk, and afterwards until its workers are gone."""
     current = job.latest_attempt
-    in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING
+    in_use = job.stage in ACTIVE_STAGES or job.stage is Stage.PERSISTING or job.is_handing_over
     if current is None or job.has_ended or (current.down and not in_use):
         return {}
     return {assignment.node: assignment.devices for assignment in current.assignments}

@@ -266,4 +266,4 @@ def _why_not_ready(node: Member) -> str:
         return f"has a process that could not be killed and may hold GPUs and ports: {', '.join(node.stuck)}"
     if node.doing is not Doing.IDLE:
         return f"is still {node.doing.value}"
-    return ""
+    return node.lacks
