@@ -4,7 +4,9 @@ import pytest
 from tests.simulation.shared import SimulatedCluster
 
 from zrun.core.states import JobState
+from zrun.decisions.actions import PublishState
 from zrun.decisions.events import CheckpointCommitted, NodeDrained, ProtectionReported, ScriptSaved
+from zrun.decisions.job.machine import JobMachine
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.spec.job import Placement, Restart
 from zrun.wire.report import MemoryCopy, Persisted, Protection, ScriptSave
@@ -25,6 +27,14 @@ def start(sim, save=SAVE, **spec):
     if save:
         sim.cluster.emit(job.id, ScriptSaved(1, ScriptSave(4, save)))
     return job
+
+
+def told(sim, job):
+    """Return the reasons that the job has given."""
+    machine = JobMachine(job.id)
+    entries = [entry for entry in sim.journal.entries if entry.job == job.id]
+    actions = [action for entry in entries for action in machine.handle(entry.event, entry.n, entry.at)]
+    return "\n".join(action.reason for action in actions if isinstance(action, PublishState))
 
 
 def is_held(sim, job):
@@ -58,7 +68,7 @@ def test_it_moves_to_a_node_that_sees_its_save(sim, spares):
     job = start(sim, placement=Placement(spares=spares))
     shut_down(sim, job)
     assert (sim.on(job), job.state.attempt, job.state.relocation) == (["n2"], 2, None)
-    assert job.state.incidents[0].decision == f"moving to n2, with the save {SAVE}"
+    assert f"attempt 2 on n2 after incident 1: preemption; the newest save is {SAVE}" in told(sim, job)
     assert not sim.cluster.node_registry.conduct, "a shutdown is no fault of the node"
 
 
@@ -66,7 +76,7 @@ def test_without_a_save_it_moves_and_says_that_it_may_start_over(sim):
     job = start(sim, save="")
     shut_down(sim, job)
     assert sim.on(job) == ["n2"]
-    assert "may start over" in job.state.incidents[0].decision
+    assert "may start over" in told(sim, job)
 
 
 @pytest.mark.parametrize("spares", [0, 1])
@@ -171,7 +181,7 @@ def test_a_snapshot_is_written_before_the_job_moves(sim):
     says["persisted"] = Persisted(1, 1, 4, path="/ckpt/step-000004")
     sim.passes(5.0)
     assert sim.on(job) == ["n2"]
-    assert "/ckpt/step-000004" in job.state.incidents[0].decision
+    assert "the newest save is /ckpt/step-000004" in told(sim, job)
 
 
 def test_a_restart_that_is_under_way_is_checked_too(sim):

@@ -180,7 +180,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         late_error=None if requested_attempt == number else find_late_error(job),
     )
 
-    relocation.note_start(context, nodes)
+    move_remark = relocation.describe_start(job, nodes)
     job.attempts.append(record)
     job.pending_stop = job.gather_until = None
     context.cancel_timers(RECONNECT, READMIT, GATHER, SHORTAGE)
@@ -191,7 +191,7 @@ def _start_attempt(context: EventContext, nodes: tuple[str, ...], reason: str) -
         after = f" after {cause}"
     else:
         after = ""
-    context.transition(Stage.STARTING, f"attempt {number} {reason}{after}")
+    context.transition(Stage.STARTING, "; ".join(filter(None, [f"attempt {number} {reason}{after}", move_remark])))
     context.record("attempt-ordered", attempt=number, nodes=list(nodes), cause=cause)
 
 

@@ -99,22 +99,12 @@ def hold_back_start(context: EventContext) -> bool:
     return False
 
 
-def note_start(context: EventContext, nodes: tuple[str, ...]) -> None:
-    """Say in the departure's incident where the job continues, and from what."""
-    job = context.job
-    incident = job.open_incident
-    if job.relocation is None or incident is None or incident.fault is not FaultClass.PREEMPTION:
-        return
+def describe_start(job: Job, nodes: tuple[str, ...]) -> str:
+    """Say what an attempt on these nodes has to continue from, or return "" unless the job moves there."""
+    if job.relocation is None or nodes == (job.relocation.node,):
+        return ""
     saves = _find_saves(job)
-    where = ", ".join(nodes)
-    if nodes == (job.relocation.node,):
-        incident.decision = f"continuing on {where}, which is back"
-    elif saves:
-        incident.decision = f"moving to {where}, with the save {saves[0]}"
-    else:
-        incident.decision = f"moving to {where}; zrun has seen no save, so the job may start over"
-    context.record("decision", incident=incident.number, restart=True, reason=incident.decision)
-    context.update_incident(incident)
+    return f"the newest save is {saves[0]}" if saves else "zrun has seen no save, so the job may start over"
 
 
 def should_ask(job: Job, node: str, boot: str) -> bool:
