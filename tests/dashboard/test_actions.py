@@ -130,6 +130,8 @@ def test_a_restart_ends_a_hang_in_which_a_save_is_lost(show, open_page, monkeypa
     }
     expect(page.locator(".cause")).to_contain_text("Suspected; no action taken yet")
     expect(page.locator(".stall")).to_contain_text("Unless it goes on, zrun restarts the job at")
+    expect(page.locator(".head code", has_text="zrun restart")).to_be_visible()
+    expect(page.locator("main")).not_to_contain_text("`")
 
     expect(ask(page, "Save now")).to_contain_text("Its ranks save only if they go on.")
     save = confirm(page)

@@ -2,6 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
+import { prose } from "./prose.js";
 import { address, jobHistory, now, over } from "./store.js";
 import { number, plain, ranks, span } from "./format.js";
 
@@ -11,7 +12,7 @@ export function Attempts() {
   const list = [...jobHistory.value.attempts].reverse();
   const [open, setOpen] = useState(null);
   const [all, showAll] = useState(false);
-  if (!list.length) return html`<section class="card"><h2>Attempts</h2><p class="dim">None yet. ${plain(now.value.reason)}</p></section>`;
+  if (!list.length) return html`<section class="card"><h2>Attempts</h2><p class="dim">None yet. ${prose(now.value.reason)}</p></section>`;
   return html`<section class="card attempts"><h2>Attempts</h2><div class="scroll" tabindex="0"><table>
     <thead><tr><th scope="col">attempt</th><th scope="col">outcome</th><th scope="col" class="num">steps</th><th scope="col" class="wide">resumed from</th>
       <th scope="col" class="wide">start reason</th><th scope="col" class="num">duration</th><th scope="col"><span class="hidden">ranks</span></th></tr></thead>
@@ -48,6 +49,6 @@ function Ends({ job, attempt }) {
   const [found, set] = useState(null);
   useEffect(() => { get(jobPath(job, `/attempts/${attempt}`)).then(set); }, [attempt]);
   if (!found) return html`<p class="ghost"></p>`;
-  if (found.error) return html`<p class="dim">${found.error} ${found.hint}</p>`;
+  if (found.error) return html`<p class="dim">${found.error} ${prose(found.hint)}</p>`;
   return html`<ul class="ends">${found.value.ends.map((end) => html`<li class=${end.cause ? "first" : ""}><b>${ranks(end.ranks)}</b> ${plain(end.reason)}${end.cause && html` <em>root cause</em>`}</li>`)}</ul>`;
 }

@@ -1,6 +1,7 @@
 // The goodput breakdown and the list of checkpoints.
 
 import { html } from "./html.js";
+import { prose } from "./prose.js";
 import { now, over, jobHistory } from "./store.js";
 import { dataShare } from "./time.js";
 import { number, share, size, span } from "./format.js";
@@ -43,7 +44,7 @@ export function Checkpoints() {
     ${!all.length && html`<p class="dim">${over.value ? "None." : "None yet."}</p>`}
     ${all.length > 0 && html`<table><thead><tr><th scope="col">where</th><th scope="col" class="num">step</th><th scope="col" class="num">size</th><th scope="col" class="num">duration</th></tr></thead>
       <tbody>${all.map((one, index) => html`<tr class=${index ? "" : "newest"}><th scope="row" title=${one.path}>${one === own ? "script's own" : one.tier}</th><td class="num">${number(one.step)}</td><td class="num">${one === own ? "–" : size(one.bytes)}</td><td class="num">${span(one.seconds)}</td></tr>`)}</tbody></table>`}
-    ${point && html`<p class="dim">${describePoint(point, step)}</p>`}
+    ${point && html`<p class="dim">${prose(describePoint(point, step))}</p>`}
     ${point && describeLosses(point, step).map((text) => html`<p class="dim">${text}</p>`)}</section>`;
 }
 

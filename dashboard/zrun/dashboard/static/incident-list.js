@@ -2,6 +2,7 @@
 
 import { costParts, spanOrUnknown } from "./incident-cost.js";
 import { html, useState } from "./html.js";
+import { prose } from "./prose.js";
 import { address, now, over, jobHistory } from "./store.js";
 import { withoutHeadline, clock, count, describeIncident, plain, span } from "./format.js";
 
@@ -26,8 +27,8 @@ export function Now() {
     <h2 id="cause"><a href=${address(now.value.job, "incidents", last.id)}>${what}</a></h2>
     ${where && html`<p class="where">${where}</p>`}
     ${last.frames?.length > 0 && html`<pre tabindex="0" aria-label="Where it happened">${plain(last.frames.join("\n"))}</pre>`}
-    <ul>${last.because.slice(0, 4).map((reason) => html`<li>${plain(reason)}</li>`)}</ul>
-    ${!known && html`<p class="then"><b>Action</b> ${then}</p>`}
+    <ul>${last.because.slice(0, 4).map((reason) => html`<li>${prose(reason)}</li>`)}</ul>
+    ${!known && html`<p class="then"><b>Action</b> ${prose(then)}</p>`}
   </section>`;
 }
 
@@ -46,7 +47,7 @@ function Entry({ incident }) {
   return html`<li class=${incident.open ? "open" : ""}><a href=${address(now.value.job, "incidents", incident.id)}>
     <span class=${`pin ${incident.suspicion ? "warn" : ""}`} aria-hidden="true">${incident.id}</span>
     <time>${clock(incident.at)}</time>
-    <span class="said"><b>${what}</b><small>${where && html`<span>${where}</span>`}<span>${became}</span></small>
+    <span class="said"><b>${what}</b><small>${where && html`<span>${where}</span>`}<span>${prose(became)}</span></small>
       ${incident.cost && html`<small class="parts">${costParts(incident.cost).map(([, label, seconds]) => `${label} ${spanOrUnknown(seconds)}`).join(" · ")}</small>`}</span>
     <${Cost} incident=${incident} /></a></li>`;
 }

@@ -12,6 +12,7 @@ import { LogView } from "./log.js";
 import { State } from "./marks.js";
 import { Nodes } from "./nodes.js";
 import { Overview } from "./overview.js";
+import { prose } from "./prose.js";
 import { Settings } from "./settings.js";
 import { Stacks } from "./stacks.js";
 import { now, over, route, jobHistory, loadError } from "./store.js";
@@ -28,7 +29,7 @@ export function JobPage() {
     document.title = status ? `${status.state} ${history?.name || job} · zrun` : "zrun";
   }, [status?.state, history?.name]);
   if (loadError.value) {
-    return html`<section class="card nothing"><h1>${loadError.value.error}</h1><p>${loadError.value.hint}</p><p><a href="#/">All jobs</a></p></section>`;
+    return html`<section class="card nothing"><h1>${loadError.value.error}</h1><p>${prose(loadError.value.hint)}</p><p><a href="#/">All jobs</a></p></section>`;
   }
   if (!history || !status) return html`<div aria-busy="true" class="wait"><p class="ghost title"></p><p class="ghost"></p><section class="card ghost tall"></section></div>`;
   const View = VIEWS[part] ?? Overview;
@@ -37,7 +38,7 @@ export function JobPage() {
   return html`<div class="head">
       <div class="what"><${State} state=${status.state} large /><h1>${history.name || history.job}</h1><code class="id">${history.job}</code></div>
       <${Actions} />
-      <p class="reason" role="status">${reason}</p>
+      <p class="reason" role="status">${prose(reason)}</p>
       <${Stall} stall=${status.stall} />
       <${Progress} status=${status} />
     </div>
@@ -53,7 +54,7 @@ function Stall({ stall }) {
   const deadline = stall.ends_at
     ? `Unless it goes on, zrun ${stall.restarts ? "restarts the job" : "ends the attempt"} at ${new Date(stall.ends_at).toLocaleString()}.`
     : `zrun will not end the attempt: ${stall.why_not_ended}.`;
-  return html`<p class="stall">Stall: ${stall.incident ? `no progress for ${span(stall.stalled_s)}` : plain(stall.text)}. ${deadline}${stall.hint && ` Next, ${stall.hint}.`}</p>`;
+  return html`<p class="stall">Stall: ${stall.incident ? `no progress for ${span(stall.stalled_s)}` : prose(stall.text)}. ${prose(deadline)}${stall.hint && prose(` Next, ${stall.hint}.`)}</p>`;
 }
 
 function Progress({ status }) {
@@ -85,5 +86,5 @@ function Warnings({ history, status }) {
   const losses = (history.bad_losses ?? []).slice(-3);
   if (!texts.length && !losses.length) return null;
   return html`<ul class="notes" aria-label="Warnings">${losses.map((loss) => html`<li class="bad-loss"><b>${plain(loss.text)}.</b>
-    ${loss.checkpoint !== null && html` To go back, ${over.value ? "" : "stop the job and "}run <code>zrun resume ${history.job} --step ${loss.checkpoint}</code>`}</li>`)}${texts.map((text) => html`<li>${plain(text)}</li>`)}</ul>`;
+    ${loss.checkpoint !== null && html` To go back, ${over.value ? "" : "stop the job and "}run <code>zrun resume ${history.job} --step ${loss.checkpoint}</code>`}</li>`)}${texts.map((text) => html`<li>${prose(text)}</li>`)}</ul>`;
 }
