@@ -80,14 +80,14 @@ def test_a_save_reports_its_step_and_is_refused_while_the_job_starts(show, open_
     dialog.get_by_role("button", name="Cancel").click()
 
     expect(ask(page, "Stop")).to_contain_text("It can be resumed from there.")
-    expect(confirm(page)).to_contain_text("the job has ended STOPPED")
+    expect(confirm(page)).to_contain_text("the job ended STOPPED")
 
 
 def test_a_loop_that_zrun_cannot_save_is_promised_no_save(show, open_page, monkeypatch):
     report = stage.Act.report
 
     def report_plain_loop(act, node):
-        act.odd = {rank: {"flags": PLAIN} for rank in (0, 1)}
+        act.odd, act.resumed = {rank: {"flags": PLAIN} for rank in (0, 1)}, 0
         unsaved = {"checkpoints": [], "memory": None, "mirrored_step": 0, "protection": Protection(loop="plain")}
         return structs.replace(report(act, node), **unsaved)
 
@@ -98,7 +98,7 @@ def test_a_loop_that_zrun_cannot_save_is_promised_no_save(show, open_page, monke
     expect(dialog.locator("button.go")).to_be_disabled()
     dialog.get_by_role("button", name="Cancel").click()
     expect(ask(page, "Restart")).to_contain_text("the job will start over from step 1")
-    dialog.get_by_role("button", name="Cancel").click()
+    expect(confirm(page)).to_contain_text("attempt 2 has started over from step 1")
     expect(ask(page, "Stop")).to_contain_text("a later launch would start over from step 1")
     dialog.get_by_label("Immediately").check()
     expect(dialog).to_contain_text(re.compile("killed at once.*start over from step 1.*--now"))
@@ -110,7 +110,7 @@ def test_a_restart_that_waits_for_its_save_shows_its_deadline(show, open_page, m
     monkeypatch.setattr(stage, "spec_of", lambda **_: spec)
     page = open_page(show.begin(), f"#/{show.job}")
     ask(page, "Restart")
-    expect(confirm(page)).to_contain_text("Restart requested")
+    expect(confirm(page)).to_contain_text("Restart: requested")
     expect(page.get_by_text(re.compile(r"Ranks that have not exited in (3h 0m|2h \d+m) are killed"))).to_be_visible()
     expect(ask(page, "Restart")).to_contain_text("already recovering")
 

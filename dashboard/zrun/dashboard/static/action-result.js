@@ -3,7 +3,7 @@
 import { get, jobPath } from "./api.js";
 import { describeOrigin } from "./attempts.js";
 import { span } from "./format.js";
-import { html, useEffect, useState } from "./html.js";
+import { html, useEffect, useRef, useState } from "./html.js";
 import { prose } from "./prose.js";
 import { jobHistory, now, over } from "./store.js";
 
@@ -39,23 +39,26 @@ export function ActionResult({ request, dismiss }) {
 
 function SaveResult({ mark }) {
   const answer = usePolled(jobPath(now.value.job, `/save?mark=${mark}`), ({ state }) => state !== "waiting");
-  if (answer?.error) return html`<b>Save</b> result unknown: ${prose(answer.error)}`;
+  if (answer?.error) return html`<b>Save:</b> result unknown: ${prose(answer.error)}`;
   const { state, text } = answer?.value ?? { text: "requested" };
-  return html`<b class=${["failed", "lost"].includes(state) ? "error" : ""}>Save</b> ${prose(text)}`;
+  return html`<b class=${["failed", "lost"].includes(state) ? "error" : ""}>Save:</b> ${prose(text)}`;
 }
 
 function RestartResult({ attempt }) {
   const next = jobHistory.value.attempts.find((one) => one.attempt > attempt && one.started_at_s !== null);
+  if (next?.lost_work) return html`<b>Restart:</b> attempt ${next.attempt} has started over from step 1, as far as zrun can see`;
   if (next) {
     const origin = describeOrigin(next);
-    return html`<b>Restart</b> attempt ${next.attempt} has started${origin === "unknown" ? "" : ` from ${origin}`}`;
+    return html`<b>Restart:</b> attempt ${next.attempt} has started${origin === "unknown" ? "" : ` from ${origin}`}`;
   }
-  if (over.value) return html`<b class="error">Restart</b> the job has ended ${now.value.state} before it trained again`;
-  return html`<b>Restart</b> ${now.value.attempt > attempt ? `attempt ${now.value.attempt} is starting` : "requested"}`;
+  if (over.value) return html`<b class="error">Restart:</b> the job has ended ${now.value.state} before it trained again`;
+  return html`<b>Restart:</b> ${now.value.attempt > attempt ? `attempt ${now.value.attempt} is starting` : "requested"}`;
 }
 
 function StopResult() {
-  return html`<b>Stop</b> ${over.value ? `the job has ended ${now.value.state}` : "requested"}`;
+  const end = useRef(); // the job may be resumed while this is shown
+  if (over.value) end.current ??= now.value.state;
+  return html`<b>Stop:</b> ${end.current ? `the job ended ${end.current}` : "requested"}`;
 }
 
 /** During a stop or a restart, whoever has asked for it. */
