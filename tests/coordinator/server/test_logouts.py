@@ -1,7 +1,5 @@
 """A logout ends its own session for good, and no other."""
 
-import pytest
-
 from zrun.coordinator.server.logouts import Logouts
 from zrun.coordinator.server.tokens import SESSION_S, Keys
 
@@ -33,8 +31,9 @@ def test_only_valid_sessions_are_stored_and_only_until_they_expire(tmp_path):
 
 def test_a_logout_that_cannot_be_stored_still_ends_the_session(tmp_path):
     (tmp_path / "file").touch()
-    keys = Keys(TOKEN, Logouts(tmp_path / "file" / "logouts"))
+    warnings = []
+    keys = Keys(TOKEN, Logouts(tmp_path / "file" / "logouts", warnings.append))
     session = keys.new_session(TOKEN, 1000.0)
-    with pytest.raises(OSError, match="file"):
-        keys.end_session(session, 1000.0)
+    keys.end_session(session, 1000.0)
+    assert "valid again if the coordinator restarts" in warnings[0]
     assert keys.of_session(session, 1001.0) is None

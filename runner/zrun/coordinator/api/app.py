@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Annotated, Any
 from urllib.parse import parse_qs
 
@@ -194,8 +193,7 @@ def login_router(keys: Keys, rate_limiter: AuthRateLimiter) -> APIRouter:
     @router.post("/logout", tags=["queries"], status_code=204)
     async def logout(request: Request) -> Response:
         """End the cookie's session, also for any copy of that cookie."""
-        with suppress(OSError):  # on a full disk, the session has still ended for this process
-            await asyncio.to_thread(keys.end_session, session_cookie(request.headers, keys) or "", time.time())
+        await asyncio.to_thread(keys.end_session, session_cookie(request.headers, keys) or "", time.time())
         response = Response(status_code=204)
         response.delete_cookie(keys.cookie_name, path="/", httponly=True, samesite="strict")
         return response

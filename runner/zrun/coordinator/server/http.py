@@ -100,7 +100,8 @@ class Listener:
         self._certificate = Certificate(*tls) if tls else None
         self._read_token = partial(read_token, token_file, is_of_run=is_of_run)
         self.token = self._read_token()
-        self.keys = Keys(self.token, Logouts(token_file.with_name("logouts")))
+        logouts = Logouts(token_file.with_name("logouts"), lambda why: log.warning("logout not stored", why=why))
+        self.keys = Keys(self.token, logouts)
         """Verifies the credentials of requests."""
         self._socket = bind(host, port)
 

@@ -3,6 +3,7 @@
 A session outlasts a restart of the coordinator, so its end must too. Each has an empty file, named EXPIRY-ID.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,9 +12,10 @@ from zrun.core.host.private_files import make_folder
 
 
 class Logouts:
-    """Without a `folder`, it remembers only for as long as the process lives."""
+    """Without a `folder`, it remembers only for as long as the process lives. `warn` is told why one was not stored."""
 
-    def __init__(self, folder: Path | None = None) -> None:
+    def __init__(self, folder: Path | None = None, warn: Callable[[str], object] = lambda _why: None) -> None:
+        self._warn = warn
         self._folder = folder
         self._names: set[str] = set()
         if folder is not None:
@@ -24,16 +26,20 @@ class Logouts:
         return f"{expires_at}-{session_id}" in self._names
 
     def add(self, session_id: str, expires_at: int, now: float) -> None:
-        """End a session, and forget those that have expired. After an OSError, it is ended until the next restart."""
+        """End a session, and forget those that have expired."""
         name = f"{expires_at}-{session_id}"
         expired = {other for other in tuple(self._names) if _has_expired(other, now)}
         self._names -= expired
         self._names.add(name)
-        if self._folder is not None:
+        if self._folder is None:
+            return
+        try:
             make_folder(self._folder)
             write_bytes(self._folder / name, b"")
             for other in expired:
                 (self._folder / other).unlink(missing_ok=True)
+        except OSError as error:
+            self._warn(f"{error}; the session is valid again if the coordinator restarts before it expires")
 
 
 def _has_expired(name: str, now: float) -> bool:

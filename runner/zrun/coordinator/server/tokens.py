@@ -61,7 +61,7 @@ class Keys:
         return None if grant is None or self._logouts.has(session_id, grant.expires_at) else grant
 
     def end_session(self, session: str, now: float) -> None:
-        """Make a session, and so every copy of its cookie, invalid. Raises OSError if that cannot be stored."""
+        """Make a session, and so every copy of its cookie, invalid."""
         if (grant := self.of_session(session, now)) is not None:
             self._logouts.add(session.partition(".")[0], grant.expires_at, now)
 
