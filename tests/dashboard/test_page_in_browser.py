@@ -72,6 +72,7 @@ def test_everything_is_reached_by_keyboard_alone(show: Show, open_page: Open) ->
     tab_to(page, "gpt2")
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", level=1)).to_have_text("gpt2")
+    expect(page.get_by_role("button", name="Stop")).to_be_visible()
     tab_to(page, "Stop")
     page.keyboard.press("Enter")
     expect(page.get_by_role("dialog")).to_contain_text("zrun stop gpt2-7f3a91")
