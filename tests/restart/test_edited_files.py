@@ -4,102 +4,23 @@ import errno
 import fileinput
 import multiprocessing
 import os
-import runpy
 import shutil
-import subprocess
 import tarfile
-import time
 import zipfile
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
+from tests.restart.edited_jobs import in_shell, job, make, read_in_library, use
 from tests.worker.hooked import install
 
-from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.hooks import audit_events
-from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
-from zrun.core.storage import reads
 from zrun.restart.edits import hooks, record, recorder, versions
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.resume.run_check import RunCheck
-from zrun.restart.verify import results
-from zrun.watch.rank.context import RankContext
 
-__all__ = ["install"]
-
-
-class Job:
-    """`start` begins a rank. What the test then does is the script's doing, until it calls `outside`."""
-
-    def __init__(self, root, monkeypatch):
-        self.root = root
-        self.steps = []
-        self.warnings = []
-        self._monkeypatch = monkeypatch
-
-    def start(self, attempt=1, *arguments, requested=1, node="a", place=0, **settings):
-        self.outside()
-        self.steps.clear()
-        folder = self.root / f"run/node-{node}/attempt-{attempt}"
-        folder.mkdir(parents=True, exist_ok=True)
-        self._monkeypatch.setenv(env.ATTEMPT_DIR, str(folder))
-        self._monkeypatch.setenv("GROUP_RANK", str(place))
-        rank = RankContext(place, 1, attempt, RankSettings(requested_attempt=requested, **settings))
-        rank.heartbeat = SimpleNamespace(completed_step=self.steps.__len__)
-        rank.warn = self.warnings.append
-        hooks._steps.rank = rank
-        edits = hooks.edits_of(rank)
-        edits.check()
-        edits.begin(["train.py", *arguments])
-        return edits
-
-    def outside(self):
-        hooks._listeners.clear()
-
-    def edit(self, name, text="RATE = 2\n"):
-        self.outside()
-        Path(name).write_text(text)
-
-    def stops(self, what, attempt=2, **options):
-        with pytest.raises(ResumeRiskError, match=f"{what} while the job ran"):
-            self.start(attempt, **options)
-
-    def restarts(self, attempt=2, **options):
-        assert self.start(attempt, **options).changes.files == []
-
-
-@pytest.fixture
-def job(tmp_path, monkeypatch, install):
-    (tmp_path / "project").mkdir()
-    monkeypatch.chdir(tmp_path / "project")
-    monkeypatch.setenv(env.RUN_DIR, str(tmp_path / "run"))
-    monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
-    monkeypatch.setattr(reads, "PAUSE_S", 0)
-    monkeypatch.setattr(hooks._steps, "rank", None)
-    make("train.py", "model.py", "settings.yaml")
-    install(RankContext(0, 1, 1, RankSettings()), "edited-files")
-    yield Job(tmp_path, monkeypatch)
-    hooks._listeners.clear()
-
-
-def make(*names):
-    for path in map(Path, names):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text("RATE = 1\n")
-        os.utime(path, (time.time() - 60,) * 2)
-
-
-def use(name):
-    return runpy.run_path(name) if name.endswith(".py") else Path(name).read_text()
-
-
-def in_shell(line):
-    """Python sees none of its file operations, as with native code."""
-    time.sleep(0.02)  # a file's time is coarser than the clock
-    subprocess.run(["sh", "-c", line], check=True)
+__all__ = ["install", "job"]
 
 
 @pytest.mark.parametrize("name", ["train.py", "model.py", "settings.yaml", "../library/layers.py"])
@@ -193,12 +114,6 @@ def test_which_changes_are_edits(job, name, text, is_edit):
     use(name)
     job.edit(name, text)
     job.stops(f"{name} was edited") if is_edit else job.restarts()
-
-
-def read_in_library(name):
-    library = Path("../site-packages/cards.py").absolute()
-    scope = {"__name__": "cards", "__file__": str(library), "path": Path(name)}
-    exec("path.read_text()", scope)
 
 
 def read_in_standard_library(name):
@@ -414,7 +329,7 @@ def begin_training(job, folder, attempt=2, before="out/fold0", **settings):
     """Go on in `folder` with a training that attempt 1 has begun."""
     job.start(attempt, requested=attempt, **settings)
     interrupted = TrainingRecord("id", Call(before, "train.py:9", ""), attempt=1)
-    RunCheck(hooks._steps.rank).compare_with(Call(folder, "train.py:9", ""), interrupted)
+    RunCheck(hooks.steps.rank).compare_with(Call(folder, "train.py:9", ""), interrupted)
 
 
 @pytest.mark.parametrize(
@@ -447,7 +362,7 @@ def test_any_other_requeue_or_resume_goes_on(job, text, folder, is_requeue, allo
     if is_requeue:
         RunFolder(job.root / "run").requeue_marker.touch()
     begin_training(job, folder, allow_changed=allowed)
-    assert not hooks._steps.rank.has_risk("edited-training")
+    assert not hooks.steps.rank.has_risk("edited-training")
 
 
 def test_a_data_set_is_not_examined_and_hides_no_settings(job, monkeypatch):

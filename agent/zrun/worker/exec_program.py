@@ -12,10 +12,14 @@ import sys
 from pathlib import Path
 
 from zrun.core import env
+from zrun.core.guard import Guard
+from zrun.core.hooks.patches import is_on
 from zrun.core.interpreters import training_folders
 from zrun.core.ipc.heartbeat import Flag
 from zrun.watch.rank.context import current_rank
 from zrun.watch.rank.script_kinds import script_kinds_of
+from zrun.worker import reexec
+from zrun.worker.command.description import read_description
 
 
 def main(command: list[str]) -> None:
@@ -43,6 +47,8 @@ def main(command: list[str]) -> None:
     if command_folder is None:
         # Without a takeover, zrun will see no step. Warn of the job's fields that therefore have no effect.
         script_kinds_of(current_rank()).warn()
+    with Guard("the search for edited files", current_rank().warn):
+        _record_inputs(program, command)
 
     try:
         os.execv(program, command)  # noqa: S606 - running the user's program is the purpose
@@ -50,6 +56,19 @@ def main(command: list[str]) -> None:
         if error.errno not in (errno.ENOEXEC, errno.EACCES):
             raise
     os.execvp("bash", ["bash", program, *command[1:]])  # noqa: S606 - a script without a shebang or execute permission
+
+
+def _record_inputs(program: str, command: list[str]) -> None:
+    """Let an automatic restart know the files of a program that runs once per rank."""
+    description = read_description()
+    # A command that runs once per node leaves the training to its launches, which have records of their own.
+    if not is_on("edited-files") or (description is not None and description.runs_once_per_node):
+        return
+    from zrun.restart.edits import wrappers  # under --observe, its layer must not be loaded
+
+    wrappers.record_scripts([program, *command[1:]])
+    if reexec.wrap_command(program, command, sys.executable) is None:  # otherwise that Python becomes the rank
+        wrappers.pass_on(current_rank(), takes_over_launches=description is not None and description.is_program)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,8 @@ ranks and workers.
 
     hooks.py        checks the inputs before the script runs, and passes its file operations to the recorder
     recorder.py     adds what one process reads and writes to the record
+    wrappers.py     records below a shell or another wrapper; shell_scripts.py finds the shell's own files
+    steps.py        tells whether the training has begun
     selection.py    says which files are inputs
     record.py       stores the record
     comparison.py   finds the edits that one node has

@@ -4,7 +4,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,6 +24,7 @@ from zrun.restart.edits.comparison import InputChanges, find_changes
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
 from zrun.restart.edits.selection import InputSelection, absolute
+from zrun.restart.edits.steps import Steps
 from zrun.watch.process import own_modules
 
 if TYPE_CHECKING:
@@ -54,22 +56,10 @@ class Inheritance:
     reads_settings: bool
 
 
-class _Steps:
-    """Knows whether the training has begun. A child without steps of its own keeps its parent's answer."""
-
-    rank: "RankContext | None" = None
-    has_stepped = False
-
-    def is_set_up(self) -> bool:
-        if not self.has_stepped and self.rank is not None and self.rank.heartbeat is not None:
-            self.has_stepped = bool(self.rank.heartbeat.completed_step())
-        return not self.has_stepped
+steps: Final = Steps()
 
 
-_steps: Final = _Steps()
-
-
-class _Listener(threading.local):
+class Listener(threading.local):
     """Translates Python's audit events for the recorder. Only `_is_busy` differs between threads."""
 
     _is_busy = False
@@ -87,6 +77,16 @@ class _Listener(threading.local):
         finally:
             self._is_busy = False
 
+    @contextmanager
+    def paused(self) -> Iterator[InputRecorder]:
+        """Give the recorder to a caller whose file operations are not the script's."""
+        was_busy = self._is_busy
+        self._is_busy = True
+        try:
+            yield self.recorder
+        finally:
+            self._is_busy = was_busy
+
     def _pass_on(self, event: str, args: tuple[Any, ...]) -> None:
         recorder = self.recorder
         if event == "exec":
@@ -100,9 +100,9 @@ class _Listener(threading.local):
         if name.startswith(recorder.origin.node_dir):  # such as the record, which another thread writes
             return
         if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
-            recorder.note_written(name, is_set_up=_steps.is_set_up())
+            recorder.note_written(name, is_set_up=steps.is_set_up())
         elif event == "open":
-            may_be_settings = self.reads_settings and not name.endswith(".pyc") and _steps.is_set_up()
+            may_be_settings = self.reads_settings and not name.endswith(".pyc") and steps.is_set_up()
             if not may_be_settings or _find_opener() in _COPIERS | _IMPORTERS:
                 return
             if not (recorder.selection.is_document(absolute(name)) and _is_opened_by_library()):
@@ -113,12 +113,12 @@ class _Listener(threading.local):
         elif event == "os.rename":
             recorder.note_removed(name)
             recorder.note_removed(os.fsdecode(args[1]))
-            recorder.note_written(os.fsdecode(args[1]), is_set_up=_steps.is_set_up())
+            recorder.note_written(os.fsdecode(args[1]), is_set_up=steps.is_set_up())
         elif len(args) == 1 or args[1] in (None, -1):  # otherwise the name is relative to a descriptor
             recorder.note_removed(name)
 
 
-_listeners: list[_Listener] = []
+_listeners: list[Listener] = []
 """Holds this process's listener, once its script has begun."""
 
 
@@ -146,7 +146,7 @@ def _is_opened_by_library() -> bool:
 
 
 def install(patches: Patches, rank: "RankContext | None") -> None:
-    _steps.rank = rank
+    steps.rank = rank
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         if _listeners:
@@ -156,11 +156,16 @@ def install(patches: Patches, rank: "RankContext | None") -> None:
 
 
 def _after_fork() -> None:
+    steps.after_fork()
     if _listeners:
         _listeners[0].recorder.after_fork()
 
 
-os.register_at_fork(before=_steps.is_set_up, after_in_child=_after_fork)
+os.register_at_fork(before=steps.is_set_up, after_in_child=_after_fork)
+
+
+def current_listener() -> Listener | None:
+    return _listeners[0] if _listeners else None
 
 
 def describe_for_child() -> Inheritance | None:
@@ -169,16 +174,21 @@ def describe_for_child() -> Inheritance | None:
     listener = _listeners[0]
     selection = listener.recorder.selection
     return Inheritance(
-        listener.recorder.origin, selection.named, selection.roots, _steps.is_set_up(), listener.reads_settings
+        listener.recorder.origin, selection.named, selection.roots, steps.is_set_up(), listener.reads_settings
     )
 
 
 def install_in_spawned_child(parent: Inheritance) -> None:
-    _steps.has_stepped = not parent.is_set_up
+    steps.has_stepped = not parent.is_set_up
     recorder = InputRecorder(parent.origin, InputSelection(parent.named, parent.roots))
-    _listeners[:] = [_Listener(recorder, reads_settings=parent.reads_settings)]
+    listen(recorder, reads_settings=parent.reads_settings)
+
+
+def listen(recorder: InputRecorder, *, reads_settings: bool) -> None:
+    """Begin to record in a process that is no rank."""
+    _listeners[:] = [Listener(recorder, reads_settings=reads_settings)]
     # A worker that may train has the hooks already.
-    if _steps.rank is None and (patches := acquire(_FEATURE)):
+    if steps.rank is None and (patches := acquire(_FEATURE)):
         install(patches, None)
 
 
@@ -249,18 +259,13 @@ class Edits:
         """Start recording. Call just before the script runs."""
         if not self._is_on:
             return
-        named = [absolute(name) for name in list_named_files(arguments)]
-        roots = [absolute("."), *([] if arguments[0] == "-m" else [str(Path(named[0]).parent)])]
-        recorder = InputRecorder(self._locate(), InputSelection(named, roots))
+        recorder = InputRecorder(self._locate(), select_inputs(arguments))
         recorder.learn(self._entries)
         recorder.add(record.STARTED, at=time.time(), edited=self.changes.files if self.changes else [])
-        # With `-m`, the module is recorded when it runs. A script need not end in `.py`.
-        for file in named:
-            if file.endswith(ARGUMENT_SUFFIXES) or (file == named[0] and arguments[0] != "-m"):
-                recorder.note_read(file)
+        record_arguments(recorder, arguments)
         self._rank.join_listeners.insert(0, lambda: recorder.move_to(self._locate()))
-        _steps.has_stepped = False
-        _listeners[:] = [_Listener(recorder, reads_settings=is_on("settings-files"))]
+        steps.has_stepped = False
+        _listeners[:] = [Listener(recorder, reads_settings=is_on("settings-files"))]
 
     def _locate(self) -> ProcessOrigin:
         return ProcessOrigin(
@@ -269,6 +274,19 @@ class Edits:
             attempt=self._rank.attempt,
             requested=self._rank.settings.requested_attempt or self._rank.attempt,
         )
+
+
+def select_inputs(arguments: Sequence[str]) -> InputSelection:
+    named = [absolute(name) for name in list_named_files(arguments)]
+    return InputSelection(named, [absolute("."), *([] if arguments[0] == "-m" else [str(Path(named[0]).parent)])])
+
+
+def record_arguments(recorder: InputRecorder, arguments: Sequence[str]) -> None:
+    named = [absolute(name) for name in list_named_files(arguments)]
+    # With `-m`, the module is recorded when it runs. A script need not end in `.py`.
+    for file in named:
+        if file.endswith(ARGUMENT_SUFFIXES) or (file == named[0] and arguments[0] != "-m"):
+            recorder.note_read(file)
 
 
 def list_named_files(arguments: Sequence[str]) -> list[str]:

@@ -36,9 +36,10 @@ class ProcessOrigin:
 class InputRecorder:
     """A forked child goes on with its copy. The caller must not pass on the recorder's own file operations."""
 
-    def __init__(self, origin: ProcessOrigin, selection: InputSelection) -> None:
+    def __init__(self, origin: ProcessOrigin, selection: InputSelection, *, is_below_wrapper: bool = False) -> None:
         self.origin = origin
         self.selection = selection
+        self._is_below_wrapper = is_below_wrapper
         self._seen: set[str] = set()
         """The inputs that this process has dealt with."""
         self._settings = FirstFiles()
@@ -52,6 +53,8 @@ class InputRecorder:
         # What is known of the record, which the node's other processes extend too
         self._offset = 0
         self._job_began_at = math.inf
+        self._requested_at = math.inf
+        """When the latest attempt began that the user has requested."""
         self._inputs: set[str] = set()
         self._folders: set[str] = set()
         """The folders above the inputs."""
@@ -72,6 +75,8 @@ class InputRecorder:
         for entry in entries:
             if entry["event"] == record.STARTED:
                 self._job_began_at = min(self._job_began_at, entry["at"])
+                if entry["requested"] == self.origin.requested:
+                    self._requested_at = min(self._requested_at, entry["at"])
             elif entry["event"] == record.WRITTEN:
                 self._written.add(entry["file"])
             elif entry["event"] == record.READ:
@@ -127,11 +132,14 @@ class InputRecorder:
             content = Path(file).read_bytes()
             self._seen.add(file)
             is_text = b"\0" not in content
-            if is_text and not self.selection.is_signal(file, content):
+            if not is_text or self.selection.is_signal(file, content):
+                return
+            self._catch_up()
+            # The shell's writes are unseen, so settings that are newer than the job count as written by it.
+            if is_module or not (self._is_below_wrapper and status.st_mtime > self._requested_at):
                 self._add_version(file, content, status.st_mtime)
 
     def _add_version(self, file: str, content: bytes, modified_at: float) -> None:
-        self._catch_up()
         if file in self._digests or file in self._written:
             return
         digest = versions.digest_of(content)

@@ -18,7 +18,7 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -37,8 +37,13 @@ _BUILD_S: Final = 20.0
 
 def variables(folder: CommandFolder, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment `given`, so that launches below it are taken over."""
-    library = None if "ld-preload" in folder.context().disable_hooks else _library()
-    return _search_path_variable(_SITE, library, without_injected_paths(given)) | {env.COMMAND_DIR: str(folder.path)}
+    return paths(given, folder.context().disable_hooks) | {env.COMMAND_DIR: str(folder.path)}
+
+
+def paths(given: Mapping[str, str], disable_hooks: Collection[str]) -> dict[str, str]:
+    """Return the variable to add to the environment `given`, so that Python finds zrun's `sitecustomize`."""
+    library = None if "ld-preload" in disable_hooks else _library()
+    return _search_path_variable(_SITE, library, without_injected_paths(given))
 
 
 def upload_library() -> Path | None:
@@ -63,7 +68,7 @@ def is_injected(given: Mapping[str, str]) -> bool:
 
 def without_injected_paths(given: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the entries that this module and the library have added."""
-    original = dict(given)
+    original = {name: value for name, value in given.items() if name not in (env.INPUTS, env.ONLY_INPUTS)}
     for name in {"LD_PRELOAD", "PYTHONPATH"} & original.keys():
         search_path = original[name]
         if name == "LD_PRELOAD":  # it may also separate its entries with spaces

@@ -239,6 +239,15 @@ _PYTHON: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "wrapped-files",
+        modules=_OPTIMIZER,
+        installer=None,
+        without="below a shell or another wrapper, an automatic restart runs edited modules and settings",
+        hooks=(Hook(AFTER_STEP, "Counts the steps of a program below a wrapper", Kind.REGISTERED),),
+        needs=("edited-files",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "set-up-files",
         modules=("os",),
         installer="restart.set_up_files.hooks:install",

@@ -14,7 +14,8 @@ extern int Py_IsInitialized(void) __attribute__((weak));
 static const char folder[] = {SITE, 0};
 
 __attribute__((constructor)) static void keep_path(void) {
-  if (!Py_IsInitialized || (NEEDS_COMMAND && !getenv("ZRUN_COMMAND_DIR")) || Py_IsInitialized()) return;
+  if (!Py_IsInitialized || Py_IsInitialized()) return;
+  if (NEEDS_COMMAND && !getenv("ZRUN_COMMAND_DIR") && !getenv("ZRUN_INPUTS") && !getenv("ZRUN_ONLY_INPUTS")) return;
   const char *path = getenv("PYTHONPATH");
   if (!path || !*path) {
     setenv("PYTHONPATH", folder, 1);

@@ -1,10 +1,11 @@
 """Lets zrun notice a launcher, such as torchrun, in any Python process below a command that zrun runs.
 
 ../injection.py puts this folder on the path, so Python imports this file at the start of each such process. The last
-lines run the user's own `sitecustomize`, if there is one, and then `_watch`, which is the entry point.
+lines run the user's own `sitecustomize`, if there is one, and then `_start`, which is the entry point.
 
 A process that reaches no launcher, and imports neither torch nor huggingface_hub, imports nothing more than it would
-have. It may be any version of Python, so this file keeps to the syntax that all of them have, and it must never raise.
+have, unless it is below a rank's wrapper (restart/edits/wrappers.py). It may be any version of Python, so this file
+keeps to the syntax that all of them have, and it must never raise.
 """
 # ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
@@ -145,6 +146,21 @@ def _watch():
         _call("run_as_stage")  # runs the whole program as a job
 
 
+def _start():
+    """Below a rank's wrapper, also record the files that the program uses."""
+    # For `python -m zrun` and `/bin/zrun`, this is "zrun".
+    program = os.path.basename(sys.orig_argv[-len(sys.argv)]).partition(".")[0]
+    if program == "zrun":  # its jobs have records of their own, and may take over launches
+        os.environ.pop("ZRUN_INPUTS", None)
+        os.environ.pop("ZRUN_ONLY_INPUTS", None)
+    if os.environ.get("ZRUN_ONLY_INPUTS"):
+        sys.meta_path.insert(0, _UploadFinder())  # this file takes the place of ../upload-site/sitecustomize.py
+    else:
+        _watch()
+    if os.environ.get("ZRUN_INPUTS"):
+        _start_watching("zrun.restart.edits.wrappers")
+
+
 # Step out of the way, so that importing `sitecustomize` again finds the next module of that name.
 sys.path[:] = [entry for entry in sys.path if entry != _FOLDER]
 _this = sys.modules.pop(__name__)
@@ -157,4 +173,4 @@ except ImportError as _error:
 finally:
     sys.modules.setdefault(__name__, _this)
     if sys.version_info >= _OLDEST_PYTHON:
-        _watch()
+        _start()
