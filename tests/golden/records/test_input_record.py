@@ -17,6 +17,8 @@ def test_the_record_names_what_was_read_and_written(tmp_path):
         *({**read, "file": file, "is_new": False} for file in (same, edited, written, deleted)),
         {**read, "file": temporary, "is_new": True},
         {"event": "written", "file": written},
+        {**read, "file": str(tmp_path / "sample.yaml"), "is_new": False},
+        {"event": "ignored", "file": str(tmp_path / "sample.yaml")},
     ]
     lines = [json.dumps({**entry, "attempt": 1, "requested": 1, "release": "0.11.0"}) for entry in entries]
     (tmp_path / "node-a").mkdir()

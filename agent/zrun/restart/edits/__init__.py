@@ -8,6 +8,7 @@ ranks and workers.
     wrappers.py     records below a shell or another wrapper; shell_scripts.py finds the shell's own files
     steps.py        tells whether the training has begun
     selection.py    says which files are inputs
+    readings.py     tells settings from data by how they are read; callers.py says whose code reads them
     record.py       stores the record
     comparison.py   finds the edits that one node has
     versions.py     says whether a change of one file is an edit

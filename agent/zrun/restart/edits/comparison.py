@@ -34,15 +34,18 @@ def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int
     written = record.list_written(entries)
     readings: dict[str, list[Entry]] = {}
     places = set()
+    ignored = set()
     for entry in entries:
         if entry["event"] == record.READ and entry["requested"] == requested:
             readings.setdefault(entry["file"], []).append(entry)
             places.add(entry["place"])
+        elif entry["event"] == record.IGNORED and entry["requested"] == requested:
+            ignored.add(entry["file"])
 
     changes = InputChanges(written=written)
     for file, of_file in sorted(readings.items()):
         expected = _choose_versions(of_file, node, place, places)
-        if not expected or file in written:
+        if not expected or file in written or file in ignored:
             continue
         try:
             compare = partial(_differs_from_all, file, expected)

@@ -1,7 +1,6 @@
 """Compares the job's inputs with their record before the script runs, and then records what the process uses."""
 
 import os
-import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -9,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 from zrun.core import env
@@ -19,13 +17,12 @@ from zrun.core.hooks.patches import Patches, acquire, is_on
 from zrun.core.storage import reads
 from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
-from zrun.restart.edits import record
+from zrun.restart.edits import callers, record
 from zrun.restart.edits.comparison import InputChanges, find_changes
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
 from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.edits.steps import Steps
-from zrun.watch.process import own_modules
 
 if TYPE_CHECKING:
     from zrun.watch.rank.context import RankContext
@@ -37,8 +34,6 @@ _COPIERS: Final = frozenset({"shutil", "tarfile", "zipfile", "wandb.sdk.lib.hash
 """The modules that open a file only to copy, archive or upload it."""
 _IMPORTERS: Final = frozenset({"importlib._bootstrap_external", "_frozen_importlib_external"})
 """A module is recorded when it runs, and must not use up the room for settings files before that."""
-_OPENERS: Final = ("zrun.", "torch._dynamo.", "pathlib")
-"""The modules whose frames lie between the code that opens a file and the listener."""
 _HINT: Final = (
     "undo the change, unless it is meant for this job too; then run {resume}. "
     "With --allow-changed code, restarts take the files as they are"
@@ -102,11 +97,8 @@ class Listener(threading.local):
         if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
             recorder.note_written(name, is_set_up=steps.is_set_up())
         elif event == "open":
-            may_be_settings = self.reads_settings and not name.endswith(".pyc") and steps.is_set_up()
-            if not may_be_settings or _find_opener() in _COPIERS | _IMPORTERS:
-                return
-            if not (recorder.selection.is_document(absolute(name)) and _is_opened_by_library()):
-                recorder.note_read(name)
+            if self.reads_settings and not name.endswith(".pyc"):
+                self._on_read(absolute(name))
         elif event == "shutil.copyfile":
             if isinstance(args[1], str | bytes | os.PathLike):
                 recorder.note_copied(name, os.fsdecode(args[1]))
@@ -117,32 +109,22 @@ class Listener(threading.local):
         elif len(args) == 1 or args[1] in (None, -1):  # otherwise the name is relative to a descriptor
             recorder.note_removed(name)
 
+    def _on_read(self, file: str) -> None:
+        recorder = self.recorder
+        selection = recorder.selection
+        if not steps.is_set_up() or callers.find_opener() in _COPIERS | _IMPORTERS:
+            return
+        if selection.needs_own_reader(file) and callers.is_library():
+            return
+        is_outside = selection.is_outside(file)
+        if file.endswith(".py") or file in selection.named or not (is_outside or recorder.is_below_wrapper):
+            recorder.note_read(file)
+        elif not callers.is_zrun():
+            recorder.note_read_at(file, callers.find_site())
+
 
 _listeners: list[Listener] = []
 """Holds this process's listener, once its script has begun."""
-
-
-def _find_opener() -> object:
-    """Return the name of the module whose code opens the file."""
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_OPENERS):
-        frame = frame.f_back
-    return None if frame is None else frame.f_globals.get("__name__")
-
-
-def _is_opened_by_library() -> bool:
-    """Whether an installed package opens the file. The standard library, such as `codecs`, acts for its caller."""
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        file = frame.f_globals.get("__file__")
-        if not module.startswith(_OPENERS):
-            if isinstance(file, str) and own_modules.is_user_file(absolute(file)):
-                return False
-            if module.partition(".")[0] not in sys.stdlib_module_names:
-                return isinstance(file, str)  # code without a file, as of `python -c`, is the user's
-        frame = frame.f_back
-    return False
 
 
 def install(patches: Patches, rank: "RankContext | None") -> None:

@@ -7,6 +7,7 @@ requested. The events:
     read      a process has read `file`, which had this `size`, `digest` and `tree`. `place` is its node's rank, and
               `is_new` says that the file has been made since the job began.
     written   the job has written, replaced or deleted `file`
+    ignored   `file` has turned out to hold no settings
 """
 
 import json
@@ -23,6 +24,7 @@ NAME: Final = "inputs.jsonl"
 STARTED: Final = "started"
 READ: Final = "read"
 WRITTEN: Final = "written"
+IGNORED: Final = "ignored"
 
 Entry = dict[str, Any]
 

@@ -4,6 +4,7 @@ import math
 import os
 import stat
 import threading
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -13,6 +14,7 @@ from typing import Any, Final
 
 from zrun.core.host.storage_thread import StorageThread
 from zrun.restart.edits import record, versions
+from zrun.restart.edits.readings import Readings
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
@@ -39,14 +41,15 @@ class InputRecorder:
     def __init__(self, origin: ProcessOrigin, selection: InputSelection, *, is_below_wrapper: bool = False) -> None:
         self.origin = origin
         self.selection = selection
-        self._is_below_wrapper = is_below_wrapper
+        self.is_below_wrapper = is_below_wrapper
         self._seen: set[str] = set()
         """The inputs that this process has dealt with."""
         self._settings = FirstFiles()
+        self._readings = Readings()
         self._originals: dict[str, str] = {}
         """The source of each copy that the process has made."""
-        self._unread_counts = {False: 0, True: 0}
-        """By whether the file existed, so that a series of new files does not crowd out a rewritten one."""
+        self._unread_counts: Counter[tuple[bool, bool]] = Counter()
+        """By whether the file existed and lies outside the project, so that no series crowds out a rewritten one."""
         self._own_entries: list[Entry] = []
         self._unwritten: list[Entry] = []
 
@@ -59,6 +62,7 @@ class InputRecorder:
         self._folders: set[str] = set()
         """The folders above the inputs."""
         self._written: set[str] = set()
+        self._ignored: set[str] = set()
         self._digests: dict[str, str] = {}
         """Of the inputs that this node has read in this attempt."""
         self._trees: dict[str, str] = {}
@@ -79,6 +83,8 @@ class InputRecorder:
                     self._requested_at = min(self._requested_at, entry["at"])
             elif entry["event"] == record.WRITTEN:
                 self._written.add(entry["file"])
+            elif entry["event"] == record.IGNORED and entry["requested"] == self.origin.requested:
+                self._ignored.add(entry["file"])
             elif entry["event"] == record.READ:
                 self._trees[entry["digest"]] = entry["tree"]
                 if entry["attempt"] == self.origin.attempt and entry.get("node", node) == node:
@@ -112,35 +118,56 @@ class InputRecorder:
         """Call when the set-up opens a file in order to use its content."""
         self._note_input(absolute(name), is_module=False)
 
+    def note_read_at(self, file: str, site: int) -> None:
+        """Like `note_read`, for a file that may well be data or another program's output. See readings.py."""
+        self._note_original(file, is_module=False)
+        if file in self._seen or self._readings.is_data(site) or not self.selection.may_be_input(file):
+            return
+        with self._lock:
+            if self._readings.admit(file, site):
+                self._examine(file, is_module=False, may_be_output=True)
+            self._ignore(self._readings.take_data(site))
+
+    def _ignore(self, files: Sequence[str]) -> None:
+        for file in files:
+            if file in self._inputs and file not in self._ignored:
+                self.add(record.IGNORED, file=file)
+
     def note_copied(self, source: str, target: str) -> None:
         """A file that is merely copied is no input. It becomes one if the job uses the copy."""
         if len(self._originals) < _MOST_COPIES and self.selection.may_be_input(original := absolute(source)):
             self._originals[absolute(target)] = original
 
-    def _note_input(self, file: str, *, is_module: bool) -> None:
+    def _note_original(self, file: str, *, is_module: bool) -> None:
         if (original := self._originals.pop(file, None)) is not None:
             self._note_input(original, is_module=is_module)
+
+    def _note_input(self, file: str, *, is_module: bool) -> None:
+        self._note_original(file, is_module=is_module)
         if file in self._seen or not self.selection.may_be_input(file):
             return
-        with self._lock, suppress(OSError):
+        with self._lock:
             # This comes before any call to the storage, because a loader's worker opens each of its samples.
-            if not (is_module or file in self.selection.named or self._settings.admit(file)):
-                return
+            if is_module or file in self.selection.named or self._settings.admit(file):
+                # The shell's writes are unseen.
+                self._examine(file, is_module=is_module, may_be_output=self.is_below_wrapper and not is_module)
+
+    def _examine(self, file: str, *, is_module: bool, may_be_output: bool) -> None:
+        """With `may_be_output`, a file that is newer than the job counts as written by one of its programs."""
+        with suppress(OSError):
             status = os.stat(file)  # noqa: PTH116
             if not stat.S_ISREG(status.st_mode) or (not is_module and status.st_size > MAX_SETTINGS_BYTES):
                 return
             content = Path(file).read_bytes()
             self._seen.add(file)
-            is_text = b"\0" not in content
-            if not is_text or self.selection.is_signal(file, content):
+            if b"\0" in content or self.selection.is_signal(file, content) or self.selection.links_away(file):
                 return
             self._catch_up()
-            # The shell's writes are unseen, so settings that are newer than the job count as written by it.
-            if is_module or not (self._is_below_wrapper and status.st_mtime > self._requested_at):
+            if not (may_be_output and status.st_mtime > self._requested_at) or file in self._inputs:
                 self._add_version(file, content, status.st_mtime)
 
     def _add_version(self, file: str, content: bytes, modified_at: float) -> None:
-        if file in self._digests or file in self._written:
+        if file in self._digests or file in self._written or file in self._ignored:
             return
         digest = versions.digest_of(content)
         if tree := self._trees.get(digest):  # parsing takes far longer than hashing
@@ -160,10 +187,11 @@ class InputRecorder:
             if file not in self._inputs:
                 # Another process may have read the file, or may do so in its set-up.
                 exists = os.path.lexists(file)
-                if not (exists or is_set_up or file.endswith(".py")):
+                is_outside = self.selection.is_outside(file)  # a new file there is never recorded as read
+                if not (exists or (is_set_up and not is_outside) or file.endswith(".py")):
                     return
-                self._unread_counts[exists] += 1
-                if self._unread_counts[exists] > _MOST_UNREAD:
+                self._unread_counts[exists, is_outside] += 1
+                if self._unread_counts[exists, is_outside] > _MOST_UNREAD:
                     return
             for spelling in sorted({file, os.path.realpath(file)}):
                 self.add(record.WRITTEN, file=spelling)
