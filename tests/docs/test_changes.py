@@ -20,7 +20,7 @@ NAMED = {word for code in re.findall(r"`([^`\n]+)`", PAGE) for word in re.split(
 
 ONLY_OBSERVE = """
     thread-errors cleanup-processes cleanup-collectives shared-memory settings-files launcher-variables servers
-    named-files
+    named-files polled-files
     boot-phase steps grad-scaler backward-loss sharded-scaler cuda-graphs data-loader read-times device-reads batch-ids dispatched-batch-ids
     eval-mode torch-save dcp-save child-saves child-files dcp-files
     dcp-state host-waits device-waits pipeline-stages safetensors-save

@@ -37,7 +37,7 @@ def test_doctor_lists_every_name_and_marks_what_the_job_turns_off(job, capsys):
     resumes = {"resume-option", "trainer-resume", "trainer-engine", "lightning-resume", "lightning-engine"}
     saves = {"torch-files", "dcp-files", "safetensors-files", "child-saves", "child-files"}
     audits = {"checkpoint-tracking", "settings-files", "named-files", "set-up-files", "early-reads", "task-folders"}
-    audits |= {"edited-files", "wrapped-files"}
+    audits |= {"edited-files", "polled-files", "wrapped-files"}
     libraries = {"lerobot", "ultralytics", "ultralytics-launcher"}
     assert off == {"safe-globals", *audits, *saves, *resumes, *libraries}
     assert main(["doctor", file, "--hooks"]) == Exit.DONE

@@ -69,6 +69,7 @@ def job(tmp_path, monkeypatch, install):
     monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
     monkeypatch.setattr(reads, "PAUSE_S", 0)
     monkeypatch.setattr(hooks.steps, "rank", None)
+    monkeypatch.setattr(hooks.steps, "optimizers", 0)
     make("train.py", "model.py", "settings.yaml")
     install(RankContext(0, 1, 1, RankSettings()), "edited-files")
     yield Job(tmp_path, monkeypatch)

@@ -38,15 +38,13 @@ def test_an_edited_or_deleted_input_stops_the_restart(job, name, verb):
     job.restarts(4)
 
 
-def test_a_module_counts_after_the_first_step_but_another_file_does_not(job):
+@pytest.mark.parametrize("name", ["model.py", "settings.yaml"])
+def test_a_file_counts_after_the_first_step_too(job, name):
     job.start()
     job.steps.append(1)
-    use("model.py")
-    use("settings.yaml")
-    job.edit("settings.yaml")
-    job.restarts()
-    job.edit("model.py")
-    job.stops("model.py was edited", 3)
+    use(name)
+    job.edit(name)
+    job.stops(f"{name} was edited")
 
 
 def test_named_settings_count_although_python_does_not_open_them(job):

@@ -18,6 +18,7 @@ def test_the_record_names_what_was_read_and_written(tmp_path):
         {**read, "file": temporary, "is_new": True},
         {"event": "written", "file": written},
         {**read, "file": str(tmp_path / "sample.yaml"), "is_new": False},
+        {**read, "file": str(tmp_path / "used-up.yaml"), "is_new": False, "is_late": True},
         {"event": "ignored", "file": str(tmp_path / "sample.yaml")},
     ]
     lines = [json.dumps({**entry, "attempt": 1, "requested": 1, "release": "0.11.0"}) for entry in entries]

@@ -92,7 +92,7 @@ def _version_of(entry: Entry) -> InputVersion:
 
 
 def _was_deleted(file: str, readings: Sequence[Entry], node: str) -> bool:
-    if all(entry["is_new"] for entry in readings):
-        return False  # such as a temporary file of native code, or a part of a checkpoint
+    if all(entry["is_new"] or entry.get("is_late") for entry in readings):
+        return False  # such as a temporary file of native code, a part of a checkpoint, or data that is used up
     # A new node may have its copy of the code in another folder.
     return any(entry["node"] == node for entry in readings) or os.path.isdir(Path(file).parent)  # noqa: PTH112

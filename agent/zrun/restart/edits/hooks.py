@@ -19,6 +19,7 @@ from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
 from zrun.restart.edits import callers, record
 from zrun.restart.edits.comparison import InputChanges, find_changes
+from zrun.restart.edits.readings import Reading
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
 from zrun.restart.edits.selection import InputSelection, absolute
@@ -112,15 +113,24 @@ class Listener(threading.local):
     def _on_read(self, file: str) -> None:
         recorder = self.recorder
         selection = recorder.selection
-        if not steps.is_set_up() or callers.find_opener() in _COPIERS | _IMPORTERS:
+        step = steps.count()
+        # Without steps of its own, a process that has begun after the set-up is a worker that reads data.
+        if not (step or steps.is_set_up()) or (step and file.endswith(".py")) or not recorder.may_need(file):
+            return
+        reading = Reading(callers.find_site(), step, steps.optimizers)
+        if recorder.is_data(file, reading) or callers.find_opener() in _COPIERS | _IMPORTERS:
             return
         if selection.needs_own_reader(file) and callers.is_library():
             return
-        is_outside = selection.is_outside(file)
-        if file.endswith(".py") or file in selection.named or not (is_outside or recorder.is_below_wrapper):
+
+        is_doubtful = bool(step) or selection.is_outside(file) or recorder.is_below_wrapper
+        if not is_doubtful or file.endswith(".py") or (file in selection.named and not step):
             recorder.note_read(file)
-        elif not callers.is_zrun():
-            recorder.note_read_at(file, callers.find_site())
+        elif callers.is_zrun():
+            return
+        else:
+            recorder.note_doubtful_read(file, reading)
+        recorder.look_for_polling(file, reading)
 
 
 _listeners: list[Listener] = []
@@ -135,6 +145,10 @@ def install(patches: Patches, rank: "RankContext | None") -> None:
             _listeners[0].on_event(event, args)
 
     patches.on_audit_events(on_event)
+
+
+def count_optimizers(patches: Patches, _rank: "RankContext | None") -> None:
+    patches.observe("Optimizer.__init__", steps.note_optimizer)
 
 
 def _after_fork() -> None:

@@ -1,16 +1,30 @@
-"""Tells settings from data by the *site* that reads them, which is a line of code together with its callers."""
+"""Tells settings from data and from polled files by the *site* that reads them: a line of code with its callers.
+
+A script that *polls* a file takes its changes without any restart, so these are no edits.
+"""
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 MOST_FILES: Final = 64
 """A site that reads more files reads data."""
+MOST_STEPS: Final = 8
+"""So does one that reads new files in more steps. A loop over the stages of a training has fewer."""
 _MOST_IN_ALL: Final = 1000
+
+
+class Reading(NamedTuple):
+    site: int
+    step: int
+    """The number of completed steps."""
+    optimizers: int
+    """How many the process has created, or 0 if that is unknown."""
 
 
 @dataclass(slots=True)
 class _Site:
     files: set[str] = field(default_factory=set)
+    steps: set[int] = field(default_factory=set)
     is_data: bool = False
 
 
@@ -20,19 +34,21 @@ class Readings:
     def __init__(self) -> None:
         self._sites: dict[int, _Site] = {}
         self._admitted: set[str] = set()
+        self._first: dict[str, Reading] = {}
 
     def is_data(self, site: int) -> bool:
         return site in self._sites and self._sites[site].is_data
 
-    def admit(self, file: str, site: int) -> bool:
+    def admit(self, file: str, reading: Reading) -> bool:
         """Return whether the file is new, and may be settings. If not, `take_data` may have files to give."""
         if file in self._admitted or len(self._admitted) >= _MOST_IN_ALL:
             return False
-        state = self._sites.setdefault(site, _Site())
-        state.is_data |= len(state.files) >= MOST_FILES
-        if state.is_data:
+        site = self._sites.setdefault(reading.site, _Site())
+        site.steps.add(reading.step)
+        site.is_data |= len(site.files) >= MOST_FILES or len(site.steps) > MOST_STEPS
+        if site.is_data:
             return False
-        state.files.add(file)
+        site.files.add(file)
         self._admitted.add(file)
         return True
 
@@ -43,3 +59,13 @@ class Readings:
         files = sorted(self._sites[site].files)
         self._sites[site].files.clear()
         return files
+
+    def note_again(self, file: str, reading: Reading, *, is_late: bool) -> bool:
+        """Note a reading of an input, and return whether it shows that the script polls the file."""
+        first = self._first.setdefault(file, reading)
+        if reading.step == first.step:
+            return False
+        if is_late:
+            return True
+        # The set-up's settings are also read again to store them in a checkpoint, or to begin the next fold.
+        return reading.site == first.site and 0 < reading.optimizers == first.optimizers

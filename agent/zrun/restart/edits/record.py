@@ -5,9 +5,10 @@ requested. The events:
 
     started   a rank has compared the node's files with the record `at` a Unix time, and has found those in `edited`
     read      a process has read `file`, which had this `size`, `digest` and `tree`. `place` is its node's rank, and
-              `is_new` says that the file has been made since the job began.
+              `is_new` says that the file has been made since the job began. `is_late` says that it was read after
+              step 1, and may be left out.
     written   the job has written, replaced or deleted `file`
-    ignored   `file` has turned out to hold no settings
+    ignored   `file` has turned out to hold data, or to be polled
 """
 
 import json

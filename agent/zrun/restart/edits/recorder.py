@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from zrun.core.host.storage_thread import StorageThread
 from zrun.restart.edits import record, versions
-from zrun.restart.edits.readings import Readings
+from zrun.restart.edits.readings import Reading, Readings
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
@@ -63,6 +63,8 @@ class InputRecorder:
         """The folders above the inputs."""
         self._written: set[str] = set()
         self._ignored: set[str] = set()
+        self._of_set_up: set[str] = set()
+        """The inputs that some process has read before its first step. A resumed one may count steps by then."""
         self._digests: dict[str, str] = {}
         """Of the inputs that this node has read in this attempt."""
         self._trees: dict[str, str] = {}
@@ -89,6 +91,8 @@ class InputRecorder:
                 self._trees[entry["digest"]] = entry["tree"]
                 if entry["attempt"] == self.origin.attempt and entry.get("node", node) == node:
                     self._digests.setdefault(entry["file"], entry["digest"])
+                if not entry.get("is_late"):
+                    self._of_set_up.add(entry["file"])
                 self._add_input(entry["file"])
 
     def _add_input(self, file: str) -> None:
@@ -118,15 +122,28 @@ class InputRecorder:
         """Call when the set-up opens a file in order to use its content."""
         self._note_input(absolute(name), is_module=False)
 
-    def note_read_at(self, file: str, site: int) -> None:
+    def may_need(self, file: str) -> bool:
+        """Whether a read of the file can still change the record. This spares a polled file any further cost."""
+        return (file not in self._ignored and file not in self._written) or file in self._originals
+
+    def is_data(self, file: str, reading: Reading) -> bool:
+        return file not in self._inputs and self._readings.is_data(reading.site)
+
+    def note_doubtful_read(self, file: str, reading: Reading) -> None:
         """Like `note_read`, for a file that may well be data or another program's output. See readings.py."""
-        self._note_original(file, is_module=False)
-        if file in self._seen or self._readings.is_data(site) or not self.selection.may_be_input(file):
+        if not reading.step:
+            self._note_original(file, is_module=False)
+        if file in self._seen or not self.selection.may_be_input(file):
             return
         with self._lock:
-            if self._readings.admit(file, site):
-                self._examine(file, is_module=False, may_be_output=True)
-            self._ignore(self._readings.take_data(site))
+            if self._readings.admit(file, reading):
+                self._examine(file, is_module=False, may_be_output=True, is_late=bool(reading.step))
+            self._ignore(self._readings.take_data(reading.site))
+
+    def look_for_polling(self, file: str, reading: Reading) -> None:
+        with self._lock:
+            if file in self._inputs and self._readings.note_again(file, reading, is_late=file not in self._of_set_up):
+                self._ignore([file])
 
     def _ignore(self, files: Sequence[str]) -> None:
         for file in files:
@@ -152,7 +169,7 @@ class InputRecorder:
                 # The shell's writes are unseen.
                 self._examine(file, is_module=is_module, may_be_output=self.is_below_wrapper and not is_module)
 
-    def _examine(self, file: str, *, is_module: bool, may_be_output: bool) -> None:
+    def _examine(self, file: str, *, is_module: bool, may_be_output: bool, is_late: bool = False) -> None:
         """With `may_be_output`, a file that is newer than the job counts as written by one of its programs."""
         with suppress(OSError):
             status = os.stat(file)  # noqa: PTH116
@@ -164,9 +181,9 @@ class InputRecorder:
                 return
             self._catch_up()
             if not (may_be_output and status.st_mtime > self._requested_at) or file in self._inputs:
-                self._add_version(file, content, status.st_mtime)
+                self._add_version(file, content, is_new=status.st_mtime > self._job_began_at, is_late=is_late)
 
-    def _add_version(self, file: str, content: bytes, modified_at: float) -> None:
+    def _add_version(self, file: str, content: bytes, *, is_new: bool, is_late: bool) -> None:
         if file in self._digests or file in self._written or file in self._ignored:
             return
         digest = versions.digest_of(content)
@@ -174,7 +191,7 @@ class InputRecorder:
             version = versions.InputVersion(len(content), digest, tree if file.endswith(".py") else "")
         else:
             version = versions.describe(file, content)
-        self.add(record.READ, file=file, **asdict(version), is_new=modified_at > self._job_began_at)
+        self.add(record.READ, file=file, **asdict(version), is_new=is_new, is_late=is_late)
 
     # Writing
 

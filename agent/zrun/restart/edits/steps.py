@@ -14,6 +14,8 @@ class Steps:
         self.has_stepped = False
         self.updates = 0
         """The optimizer steps of a process below a wrapper, which has no heartbeat."""
+        self.optimizers = 0
+        """How many the process has created. A new one tells the next training from the next step."""
 
     def count(self) -> int:
         """Return the number of steps that this very process has completed."""
@@ -24,6 +26,9 @@ class Steps:
     def is_set_up(self) -> bool:
         self.has_stepped = self.has_stepped or bool(self.count())
         return not self.has_stepped
+
+    def note_optimizer(self, *_: object, **__: object) -> None:
+        self.optimizers += 1
 
     def after_fork(self) -> None:
         self.updates = 0

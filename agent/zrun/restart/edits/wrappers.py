@@ -77,6 +77,8 @@ def watch() -> None:
 def _count_steps(module: ModuleType) -> None:
     if step_hooks := patches.acquire(_FEATURE, module):
         step_hooks.on_step(AFTER_STEP, _after_step)
+    if optimizer_hooks := patches.acquire("polled-files", module):
+        hooks.count_optimizers(optimizer_hooks, None)
 
 
 def _after_step(_optimizer: object) -> None:

@@ -239,6 +239,15 @@ _PYTHON: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "polled-files",
+        modules=_OPTIMIZER,
+        installer="restart.edits.hooks:count_optimizers",
+        without="an edit of a file that the loop polls from its first step stops a restart",
+        hooks=(Hook("Optimizer.__init__", "Tells the next training from the next step"),),
+        needs=("edited-files",),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "wrapped-files",
         modules=_OPTIMIZER,
         installer=None,
