@@ -30,3 +30,25 @@ def test_the_record_names_what_was_read_and_written(tmp_path):
     assert find_changes(record.read_all(tmp_path), 1, "node-a", 0) == InputChanges(
         [edited], [deleted], written={written}
     )
+
+
+def test_the_record_has_what_was_written_back(tmp_path):
+    same, edited, unfinished = (str(tmp_path / name) for name in ("same.yaml", "edited.yaml", "unfinished.yaml"))
+    before, after = (
+        {"size": 5, "digest": hashlib.sha256(text).hexdigest(), "tree": ""} for text in (b"a: 1\n", b"a: 2\n")
+    )
+    entries = [
+        *(
+            {"event": "read", "file": file, **before, "place": 0, "is_new": False}
+            for file in (same, edited, unfinished)
+        ),
+        *({"event": "writing", "file": file, "pid": 7} for file in (same, edited, unfinished)),
+        *({"event": "wrote", "file": file, "pid": 7, **after} for file in (same, edited)),
+    ]
+    lines = [json.dumps({**entry, "attempt": 1, "requested": 1, "release": "0.11.0"}) + "\n" for entry in entries]
+    (tmp_path / "node-a").mkdir()
+    (tmp_path / "node-a/inputs.jsonl").write_text("".join(lines))
+    for name, text in (("same.yaml", "a: 2\n"), ("edited.yaml", "a: 3\n"), ("unfinished.yaml", "a:")):
+        (tmp_path / name).write_text(text)
+
+    assert find_changes(record.read_all(tmp_path), 1, "node-a", 0) == InputChanges([edited])

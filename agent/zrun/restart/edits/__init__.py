@@ -9,6 +9,7 @@ ranks and workers.
     steps.py        tells whether the training has begun
     selection.py    says which files are inputs
     readings.py     tells settings from data by how they are read; callers.py says whose code reads them
+    write_backs.py  finds out what a process has written into settings that it has read
     record.py       stores the record
     comparison.py   finds the edits that one node has
     versions.py     says whether a change of one file is an edit

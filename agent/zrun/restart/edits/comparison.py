@@ -35,16 +35,21 @@ def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int
     readings: dict[str, list[Entry]] = {}
     places = set()
     ignored = set()
+    write_backs: dict[str, list[Entry]] = {}
     for entry in entries:
         if entry["event"] == record.READ and entry["requested"] == requested:
             readings.setdefault(entry["file"], []).append(entry)
             places.add(entry["place"])
         elif entry["event"] == record.IGNORED and entry["requested"] == requested:
             ignored.add(entry["file"])
+        elif entry["event"] in (record.WRITING, record.WROTE) and entry["requested"] == requested:
+            write_backs.setdefault(entry["file"], []).append(entry)
 
     changes = InputChanges(written=written)
     for file, of_file in sorted(readings.items()):
         expected = _choose_versions(of_file, node, place, places)
+        if expected and file in write_backs:
+            expected = _add_written_versions(expected, write_backs[file])
         if not expected or file in written or file in ignored:
             continue
         try:
@@ -85,6 +90,15 @@ def _choose_versions(readings: Sequence[Entry], node: str, place: int, places: s
     last_attempt = max(entry["attempt"] for entry in by_node.values())
     latest = {_version_of(entry) for entry in by_node.values() if entry["attempt"] == last_attempt}
     return latest if len(latest) == 1 else set()  # otherwise each node has its own
+
+
+def _add_written_versions(read: set[InputVersion], write_backs: Sequence[Entry]) -> set[InputVersion]:
+    """Add what each process of the latest attempt has last written. Return none if one of them has not finished."""
+    attempt = max(entry["attempt"] for entry in write_backs)
+    last = {(entry["node"], entry["pid"]): entry for entry in write_backs if entry["attempt"] == attempt}
+    if any(entry["event"] == record.WRITING for entry in last.values()):
+        return set()
+    return read | set(map(_version_of, last.values()))
 
 
 def _version_of(entry: Entry) -> InputVersion:

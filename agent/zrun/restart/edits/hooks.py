@@ -96,7 +96,8 @@ class Listener(threading.local):
         if name.startswith(recorder.origin.node_dir):  # such as the record, which another thread writes
             return
         if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
-            recorder.note_written(name, is_set_up=steps.is_set_up())
+            if args[2] & os.O_APPEND or not recorder.note_replaced(name):
+                recorder.note_written(name, is_set_up=steps.is_set_up())
         elif event == "open":
             if self.reads_settings and not name.endswith(".pyc"):
                 self._on_read(absolute(name))
@@ -105,8 +106,9 @@ class Listener(threading.local):
                 recorder.note_copied(name, os.fsdecode(args[1]))
         elif event == "os.rename":
             recorder.note_removed(name)
-            recorder.note_removed(os.fsdecode(args[1]))
-            recorder.note_written(os.fsdecode(args[1]), is_set_up=steps.is_set_up())
+            if not recorder.note_replaced(target := os.fsdecode(args[1])):
+                recorder.note_removed(target)
+                recorder.note_written(target, is_set_up=steps.is_set_up())
         elif len(args) == 1 or args[1] in (None, -1):  # otherwise the name is relative to a descriptor
             recorder.note_removed(name)
 
@@ -158,6 +160,12 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(before=steps.is_set_up, after_in_child=_after_fork)
+
+
+def finish_write_backs(_at_boundary: bool = True) -> None:
+    if _listeners and _listeners[0].recorder.awaits_write_back:
+        with _listeners[0].paused() as recorder:
+            recorder.finish_write_backs()
 
 
 def current_listener() -> Listener | None:
@@ -260,6 +268,7 @@ class Edits:
         recorder.add(record.STARTED, at=time.time(), edited=self.changes.files if self.changes else [])
         record_arguments(recorder, arguments)
         self._rank.join_listeners.insert(0, lambda: recorder.move_to(self._locate()))
+        self._rank.pollers.append(finish_write_backs)
         steps.has_stepped = False
         _listeners[:] = [Listener(recorder, reads_settings=is_on("settings-files"))]
 

@@ -60,12 +60,12 @@ class Readings:
         self._sites[site].files.clear()
         return files
 
-    def note_again(self, file: str, reading: Reading, *, is_late: bool) -> bool:
+    def note_again(self, file: str, reading: Reading, *, from_any_site: bool) -> bool:
         """Note a reading of an input, and return whether it shows that the script polls the file."""
         first = self._first.setdefault(file, reading)
         if reading.step == first.step:
             return False
-        if is_late:
+        if from_any_site:
             return True
         # The set-up's settings are also read again to store them in a checkpoint, or to begin the next fold.
         return reading.site == first.site and 0 < reading.optimizers == first.optimizers

@@ -8,6 +8,8 @@ requested. The events:
               `is_new` says that the file has been made since the job began. `is_late` says that it was read after
               step 1, and may be left out.
     written   the job has written, replaced or deleted `file`
+    writing   the process `pid` begins to write back `file`, which it has read
+    wrote     it has finished that, and has left this `size` and `digest`
     ignored   `file` has turned out to hold data, or to be polled
 """
 
@@ -25,6 +27,8 @@ NAME: Final = "inputs.jsonl"
 STARTED: Final = "started"
 READ: Final = "read"
 WRITTEN: Final = "written"
+WRITING: Final = "writing"
+WROTE: Final = "wrote"
 IGNORED: Final = "ignored"
 
 Entry = dict[str, Any]

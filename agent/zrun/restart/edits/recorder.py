@@ -17,6 +17,7 @@ from zrun.restart.edits import record, versions
 from zrun.restart.edits.readings import Reading, Readings
 from zrun.restart.edits.record import Entry
 from zrun.restart.edits.selection import InputSelection, absolute
+from zrun.restart.edits.write_backs import WriteBacks
 from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
 
 _MOST_UNREAD: Final = 1000
@@ -62,6 +63,9 @@ class InputRecorder:
         self._folders: set[str] = set()
         """The folders above the inputs."""
         self._written: set[str] = set()
+        self._new: set[str] = set()
+        """The inputs that the job itself may have made, such as the parts of a checkpoint."""
+        self._written_back: set[str] = set()
         self._ignored: set[str] = set()
         self._of_set_up: set[str] = set()
         """The inputs that some process has read before its first step. A resumed one may count steps by then."""
@@ -74,6 +78,7 @@ class InputRecorder:
     def after_fork(self) -> None:
         self._lock = threading.RLock()
         self._storage: StorageThread | None = None
+        self._write_backs = WriteBacks()
         self._unwritten = []
 
     def learn(self, entries: Sequence[Entry]) -> None:
@@ -87,10 +92,14 @@ class InputRecorder:
                 self._written.add(entry["file"])
             elif entry["event"] == record.IGNORED and entry["requested"] == self.origin.requested:
                 self._ignored.add(entry["file"])
+            elif entry["event"] == record.WRITING:
+                self._written_back.add(entry["file"])
             elif entry["event"] == record.READ:
                 self._trees[entry["digest"]] = entry["tree"]
                 if entry["attempt"] == self.origin.attempt and entry.get("node", node) == node:
                     self._digests.setdefault(entry["file"], entry["digest"])
+                if entry["is_new"] and entry["file"] not in self._inputs:
+                    self._new.add(entry["file"])
                 if not entry.get("is_late"):
                     self._of_set_up.add(entry["file"])
                 self._add_input(entry["file"])
@@ -141,8 +150,10 @@ class InputRecorder:
             self._ignore(self._readings.take_data(reading.site))
 
     def look_for_polling(self, file: str, reading: Reading) -> None:
+        # A script may write its defaults into a control file, and poll that from another line.
+        from_any_site = file not in self._of_set_up or file in self._written_back
         with self._lock:
-            if file in self._inputs and self._readings.note_again(file, reading, is_late=file not in self._of_set_up):
+            if file in self._inputs and self._readings.note_again(file, reading, from_any_site=from_any_site):
                 self._ignore([file])
 
     def _ignore(self, files: Sequence[str]) -> None:
@@ -212,6 +223,31 @@ class InputRecorder:
                     return
             for spelling in sorted({file, os.path.realpath(file)}):
                 self.add(record.WRITTEN, file=spelling)
+
+    def note_replaced(self, name: str) -> bool:
+        """Call before a file gets a whole new content. Return whether that is a write-back, and so needs no more."""
+        file = absolute(name)
+        is_settings = file in self._seen and file in self._inputs and not file.endswith(".py")
+        if not is_settings or file in self._new or file in self._written or file in self._ignored:
+            return False
+        with self._lock:
+            if not self._write_backs.begin(file):
+                return False
+            self.add(record.WRITING, file=file, pid=os.getpid())
+            return True
+
+    @property
+    def awaits_write_back(self) -> bool:
+        return bool(self._write_backs.pending)
+
+    def finish_write_backs(self) -> None:
+        """Record the content of those that are complete. It never waits for another thread's turn."""
+        if self._lock.acquire(blocking=False):
+            try:
+                for file, content in self._write_backs.take_complete().items():
+                    self.add(record.WROTE, file=file, pid=os.getpid(), **asdict(versions.describe(file, content)))
+            finally:
+                self._lock.release()
 
     def note_removed(self, name: str) -> None:
         """Call before the process deletes, moves or replaces a file, a link or a folder."""

@@ -85,3 +85,4 @@ def _after_step(_optimizer: object) -> None:
     if hooks.steps.is_set_up():
         env.drop(env.INPUTS)  # a later child, such as each epoch's spawned worker, would take its data for settings
     hooks.steps.updates += 1
+    hooks.finish_write_backs()
