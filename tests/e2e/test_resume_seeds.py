@@ -84,6 +84,37 @@ def test_a_generator_that_the_script_seeds_or_restores_is_left_alone(make_job):
     assert set(column(after, "numpy")[1:]).isdisjoint(column(before, "numpy"))
 
 
+OFFSETS_SCRIPT = """
+import os, signal, torch
+
+model = torch.nn.Embedding(50, 2)
+optimizer = torch.optim.SGD(model.parameters())
+seen = []
+if os.path.exists("last.pt"):
+    saved = torch.load("last.pt")
+    model.load_state_dict(saved["model"])
+    seen = saved["seen"]
+for step in range(len(seen) + 1, 13):
+    offsets = torch.randint(10**6, (8,))
+    model(offsets % 50).sum().backward()
+    optimizer.step()
+    seen.append(tuple(offsets.tolist()))
+    if step == 6:
+        torch.save({"model": model.state_dict(), "seen": seen}, "last.pt")
+    if step == 8 and os.environ["ZRUN_ATTEMPT"] == "1":
+        os.kill(os.getpid(), signal.SIGKILL)
+print("DIFFERENT", len(set(seen)))
+"""
+
+
+@pytest.mark.long
+def test_a_loop_that_draws_its_batches_repeats_not_even_the_first(make_job):
+    job = make_job("train.py", nproc=1)
+    (job.folder / "train.py").write_text(OFFSETS_SCRIPT)
+    assert job.run() == 0, job.story()
+    assert "DIFFERENT 12" in [line["msg"] for line in job.log_lines(2, 0)]
+
+
 SKIPPING_SCRIPT = """
 import os, signal, torch
 

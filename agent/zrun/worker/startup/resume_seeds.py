@@ -2,7 +2,8 @@
 
 seeds.py gives every attempt the same seed, which the set-up needs for a random split. The set-up may go on after the
 load, and a script may skip through its first shuffle to the batch at which it had stopped. So the new seeds come at the
-first update, when all ranks also know of each other's loads. resume_loaders.py sees to a pass that has begun by then.
+first update, when all ranks also know of each other's loads. resume_loaders.py sees to a pass that has begun by then,
+and first_draws.py to the first step's own draws.
 
 A new seed follows from the old one and the attempt, so generators that were equal on all ranks stay equal. A generator
 is left alone if the script has seeded it or set its state.
@@ -25,6 +26,7 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.watch.steps.training import training_of
+from zrun.worker.startup import first_draws
 from zrun.worker.startup.read_states import ReadStates
 from zrun.worker.startup.resume_loaders import ResumeLoaders
 
@@ -44,6 +46,7 @@ _ACCESSORS: Final = {
 """For each module, its generators' names with the functions that get and set their states."""
 _AT_UPDATE: Final = -2
 """The step number from which the new seeds are derived."""
+_AT_LOAD: Final = -3
 
 
 class ResumeSeeds:
@@ -75,6 +78,20 @@ class ResumeSeeds:
         for generator, getter, setter in _ACCESSORS[name]:
             hooks.observe(getter, self._note_get, self._guard)
             hooks.observe(setter, partial(self._note_set, generator), self._guard)
+        if name == "torch":
+            hooks.observe("nn.Module.load_state_dict", self._seed_first_step, self._guard)
+
+    def _seed_first_step(self, *_: Any, **__: Any) -> None:
+        rank = self._rank
+        # Ranks that share their numbers must get new ones together, and one of them may load for all.
+        if rank.is_forked_child or (rank.world_size > 1 and self._shares_torch_seed()) or rank.settings.capture_loop:
+            return
+        if (tracker := script_saves.current()) is None or not self._needs_new_samples():
+            return
+        torch = sys.modules["torch"]
+        with tracker.paused():
+            if first_draws.is_at_first_step(rank, torch):
+                first_draws.draw_from(torch, derive_seeds(self._set_up.seeds["torch"], rank.attempt, _AT_LOAD).torch)
 
     def _watch_loaders(self, module: ModuleType) -> None:
         # Loop capture repeats a pass from the generators that it has recorded at its start.

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.guard import Guard
+from zrun.core.hooks import patches
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder
 from zrun.core.run_dir import RunFolder
@@ -72,6 +73,10 @@ def seed_script(rank: RankContext, arguments: list[str], *, is_srun_task: bool =
         from zrun.worker.startup.resume_seeds import ResumeSeeds  # under --observe, its layer must not be loaded
 
         ResumeSeeds(rank, shares_torch_seed=lambda: seeder.is_for_api or bool(own_job)).install()
+    elif patches.is_on("resume-seeds") and env.get(env.RUN_DIR):
+        from zrun.worker.startup.first_draws import FirstDraws
+
+        FirstDraws(rank).install()
 
 
 def _own_job_file(rank: RankContext) -> Path:

@@ -1588,10 +1588,13 @@ _ON_REQUEST: Final = (
         modules=("torch",),
         installer=None,
         without="an unseeded script that resumes by itself draws the random numbers of its first steps again",
-        hooks=_hooks(
-            "get_rng_state set_rng_state random.get_rng_state random.set_rng_state cuda.get_rng_state "
-            "cuda.set_rng_state cuda.get_rng_state_all cuda.set_rng_state_all",
-            "Notes that a restarted script restores the generator",
+        hooks=(
+            *_hooks(
+                "get_rng_state set_rng_state random.get_rng_state random.set_rng_state cuda.get_rng_state "
+                "cuda.set_rng_state cuda.get_rng_state_all cuda.set_rng_state_all",
+                "Notes that a restarted script restores the generator",
+            ),
+            Hook("nn.Module.load_state_dict", "Gives a resume's first step new numbers", required=False),
         ),
         layer=Layer.RESTART,
     ),
