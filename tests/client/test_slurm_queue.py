@@ -12,9 +12,9 @@ from zrun.cli.launcher import slurm as follower
 from zrun.cli.main import main
 from zrun.client import Job, slurm_queue, slurm_record
 from zrun.client.slurm_queue import QUERY_S
-from zrun.client.stored import read_spec
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.run_dir import RunFolder
+from zrun.launch.skim import read_name
 
 __all__ = ["fake_slurm"]
 SUBMIT = ["launch", "--on", "slurm", "--detach", "job.yaml"]
@@ -196,7 +196,7 @@ def test_the_launch_of_an_array_reads_each_earlier_run_once(run, monkeypatch):
     array = [*SUBMIT, "--set", "slurm.options=--array=1-9:2,20%2"]
     assert main(array) == 0
     read = []
-    monkeypatch.setattr("zrun.launch.runs.read_spec", lambda folder: read.append(folder) or read_spec(folder))
+    monkeypatch.setattr("zrun.launch.skim.read_name", lambda folder: read.append(folder) or read_name(folder))
     assert main(array) == 0
     assert len(read) == len(set(read)) == 7
 
