@@ -34,11 +34,11 @@ class StoredRun:
     def state(self) -> str:
         """The run's JobState, or "" if it has none yet."""
         state = skim.read_state(self.folder)
+        if state in {JobState.SUCCEEDED, JobState.FAILED}:
+            return state
         # While a run waits in Slurm's queue, it has no process that could record a `zrun stop` in its state.
         was_stopped_in_queue = slurm_record.is_stop_requested(self.folder) and not is_supervised(self.folder)
-        if was_stopped_in_queue and state not in {JobState.SUCCEEDED, JobState.FAILED}:
-            return JobState.STOPPED
-        return state
+        return JobState.STOPPED if was_stopped_in_queue else state
 
     @property
     def occupying_slurm_status(self) -> Standing | None:

@@ -254,7 +254,7 @@ class Command:
             run = find_requested(self._request(), earlier)
         else:
             task_runs = runs_of_task(self.slurm, earlier)
-            own_runs = (run for run in task_runs if self._may_adopt(run.match) and self._request().may_mean(run.slurm))
+            own_runs = (run for run in task_runs if self._may_adopt(run.match) and self._request().may_mean(run))
             run = next(own_runs, None)
         return None if run is None or run.state == JobState.SUCCEEDED else run
 

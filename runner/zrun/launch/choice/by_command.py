@@ -29,9 +29,9 @@ def choose_by_command(request: LaunchRequest, task_runs: Sequence[PastRun]) -> R
     if not exact_matches:
         closest_run, closest_match = min(comparable_runs, key=lambda pair: pair[1].distance)
         return _explain_mismatch(closest_run, closest_match)
-    if not any(request.may_mean(run.slurm) for run, _ in exact_matches):
+    if not any(request.may_mean(run) for run, _ in exact_matches):
         return _explain_other_submission(exact_matches[0][0])
-    exact_matches = [(run, match) for run, match in exact_matches if request.may_mean(run.slurm)]
+    exact_matches = [(run, match) for run, match in exact_matches if request.may_mean(run)]
     if live := next((run for run, _ in exact_matches if run.is_live), None):
         return RunChoice(None, f"{live.job} is live with the same command; starting another run")
 

@@ -62,11 +62,11 @@ class LaunchRequest:
         """Whether the launch is about to submit a Slurm job, and so runs outside an allocation."""
         return self.slurm is not None and not self.slurm.id
 
-    def may_mean(self, slurm_of_run: SlurmJob | None) -> bool:
-        """Whether an equal command may mean a run of that Slurm job. With hidden arguments, only its own job's."""
+    def may_mean(self, run: "PastRun") -> bool:
+        """Whether an equal command may mean that run. With hidden arguments, it must be of the same Slurm job."""
         if self.slurm is None or not self.has_hidden_arguments:
             return True
-        return slurm_of_run is not None and slurm_of_run.id == self.slurm.id
+        return run.slurm is not None and run.slurm.id == self.slurm.id
 
 
 @dataclass(frozen=True, slots=True)
