@@ -64,8 +64,8 @@ class Removal:
         return errors
 
 
-def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished: bool = False) -> str:
-    """Return why the run must not be deleted, or "". `others` are the runs that stay, and may need its checkpoints.
+def find_obstacle(folder: RunFolder, needed_places: Mapping[str, str], *, unfinished: bool = False) -> str:
+    """Return why the run must not be deleted, or "". `needed_places` are those of the runs that stay.
 
     With `unfinished`, a run that has not finished may be deleted too, as long as it shows no sign of life.
     """
@@ -84,25 +84,30 @@ def find_obstacle(folder: RunFolder, others: Sequence[RunFolder], *, unfinished:
         return f"it is live ({standing.describe()})"
     if slurm_queue.state_of(folder) not in FINAL and not unfinished:
         return "it has not finished"
-    return find_dependent(list_roots(folder), list_needed_places([other for other in others if other != folder]))
+    return find_dependent(list_roots(folder), needed_places)
 
 
-def list_needed_places(runs: Sequence[RunFolder]) -> dict[StoragePath, str]:
-    """Map the places in which unfinished runs keep their checkpoints, or from which they start, to such a run's id."""
-    places: dict[StoragePath, str] = {}
+def list_needed_places(runs: Sequence[RunFolder]) -> dict[str, str]:
+    """Map the places in which unfinished runs keep their checkpoints, or from which they start, to such a run's id.
+
+    The folders above those places are included.
+    """
+    places: dict[str, str] = {}
     for run in runs:
         if read_state(run) != "SUCCEEDED":
             settings = read_spec(run)["checkpoint"]
-            for place in (settings["dir"], settings["resume"]):
-                places.setdefault(_resolve(parse_location(place, run.root)), run.job)
+            for location in (settings["dir"], settings["resume"]):
+                place = str(_resolve(parse_location(location, run.root)))
+                while place and place not in places:
+                    places[place] = run.job
+                    place = place.rpartition("/")[0]
     return places
 
 
-def find_dependent(deleted: Sequence[StoragePath], needed_places: Mapping[StoragePath, str]) -> str:
+def find_dependent(deleted: Sequence[StoragePath], needed_places: Mapping[str, str]) -> str:
     """Return why the `deleted` folders must stay for another run, or ""."""
-    prefixes = tuple(f"{_resolve(folder)}/" for folder in deleted)
-    jobs = (job for place, job in needed_places.items() if f"{place}/".startswith(prefixes))
-    return next((f"{job} uses its checkpoints" for job in jobs), "")
+    jobs = (needed_places.get(str(_resolve(folder))) for folder in deleted)
+    return next((f"{job} uses its checkpoints" for job in jobs if job), "")
 
 
 def _resolve(place: StoragePath) -> StoragePath:

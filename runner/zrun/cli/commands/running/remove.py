@@ -3,7 +3,7 @@
 import math
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -14,6 +14,7 @@ from zrun.cli.housekeeping.only_copies import find_final_weights, find_only_copi
 from zrun.cli.housekeeping.removal import (
     Removal,
     find_obstacle,
+    list_needed_places,
     list_registered_runs,
     list_unregistered_runs,
     plan_removal,
@@ -51,11 +52,12 @@ def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_jso
     absent = dict.fromkeys(target.job for target in targets if target.folder is None and target.coordinator)
     folders = dict.fromkeys(target.local_folder() for target in targets if target.job not in absent)
     kept_runs = [folder for folder in (*list_registered_runs(), *list_unregistered_runs()) if folder not in folders]
+    needed_places = list_needed_places(kept_runs)
     for folder in folders:
-        if obstacle := find_obstacle(folder, kept_runs, unfinished=unfinished):
+        if obstacle := find_obstacle(folder, needed_places, unfinished=unfinished):
             hint = f"stop it with `zrun stop {folder.job}`"
             # Suggest --unfinished only if the run's own state would then allow the deletion.
-            if not find_obstacle(folder, [], unfinished=True):
+            if not find_obstacle(folder, {}, unfinished=True):
                 hint += ", or pass --unfinished if it was interrupted"
             # An obstacle such as "it is still running" is about the run's own state. The hint fits no other kind.
             raise UsageError(f"{folder.job} cannot be deleted: {obstacle}", hint if obstacle.startswith("it ") else "")
@@ -83,20 +85,22 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
     old = [run for run in registered if _ended_at(run) <= cutoff and _state(run) in states]
     known = [*registered, *list_unregistered_runs()]
 
-    for run in [*old]:
-        if reason := _describe_final_weights(run):
-            console.say(f"zrun: keeping {run.job}: {reason}")
-            old.remove(run)
+    old = _keep(old, {run: reason for run in old if (reason := _describe_final_weights(run))})
 
     # A run that is kept may use the checkpoints of another old one, so repeat until nothing changes.
     while obstacles := _find_obstacles(old, known):
-        for run, obstacle in obstacles.items():
-            console.say(f"zrun: keeping {run.job}: {obstacle}")
-            old.remove(run)
+        old = _keep(old, obstacles)
 
-    kept_runs = [run for run in known if run not in old]
+    kept_runs = _without(known, old)
     coordinators = {entry.job: entry.coordinator for entry in registry.list_runs()}
     return _remove(old, [], kept_runs, coordinators, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
+
+
+def _keep(old: list[RunFolder], reasons: dict[RunFolder, str]) -> list[RunFolder]:
+    """Say why these runs stay, and return the other old ones."""
+    for run, reason in reasons.items():
+        console.say(f"zrun: keeping {run.job}: {reason}")
+    return _without(old, reasons)
 
 
 def _describe_final_weights(run: RunFolder) -> str:
@@ -116,8 +120,13 @@ def _unreadable(error: OSError) -> UsageError:
 
 def _find_obstacles(old: list[RunFolder], known: list[RunFolder]) -> dict[RunFolder, str]:
     """Map each of the `old` runs that must not be deleted to the reason."""
-    kept_runs = [run for run in known if run not in old]
-    return {run: obstacle for run in old if (obstacle := find_obstacle(run, kept_runs))}
+    needed_places = list_needed_places(_without(known, old))
+    return {run: obstacle for run in old if (obstacle := find_obstacle(run, needed_places))}
+
+
+def _without(runs: list[RunFolder], left_out: Iterable[RunFolder]) -> list[RunFolder]:
+    unwanted = set(left_out)
+    return [run for run in runs if run not in unwanted]
 
 
 def _state(folder: RunFolder) -> str:
@@ -155,11 +164,12 @@ def _remove(
 
     errors: list[str] = []
     if all_rows and not dry_run and (not ask or _confirm()):
+        needed_places = list_needed_places(others)  # these too may have changed during the question
         for folder, row in rows.items():
             address = coordinators.get(folder.job, "")
             is_of_cluster = bool(address) or folder.environment_file.exists()
             with launch_lock(folder.root.parent):  # it may have been resumed or pinned during the question
-                obstacle = find_obstacle(folder, others, unfinished=unfinished)
+                obstacle = find_obstacle(folder, needed_places, unfinished=unfinished)
                 if not obstacle:
                     # The record beside the checkpoints must not lead a later command to the deleted run.
                     command_record.withdraw(folder)
