@@ -9,7 +9,7 @@ step 3 trains on batch 4. A recorded batch may instead be named by its content, 
 """
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +20,7 @@ from zrun.core.host.private_files import read_plain
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage.path import StoragePath
 from zrun.formats.batches.index import BatchIndex, DataFacts, ordinal_of_step, skipped_before
-from zrun.formats.batches.records import RankRecord, list_segments, segment_path
+from zrun.formats.batches.records import RankRecord, list_segments, may_have, segment_path
 from zrun.formats.checkpoint.directory import scan
 
 
@@ -55,13 +55,12 @@ def _recorded_attempts(run: RunFolder) -> list[int]:
     return sorted(map(int, filter(str.isdecimal, names)), reverse=True)
 
 
-def _rank_records(folder: Path) -> Iterator[tuple[int, RankRecord]]:
-    """Yield each rank with its record of one attempt. A record is stored as several numbered files, its segments."""
+def _rank_segments(folder: Path) -> dict[int, list[Path]]:
+    """Return the numbered files, or segments, in which each rank has stored its record of one attempt."""
     segments: dict[int, list[Path]] = {}
     for rank, number in list_segments(folder):
         segments.setdefault(rank, []).append(segment_path(folder, rank, number))
-    for rank, paths in segments.items():
-        yield rank, RankRecord(paths)
+    return segments
 
 
 def _describe_share(rank: int, record: RankRecord, batch: str) -> dict[str, Any] | None:
@@ -99,7 +98,10 @@ def _search_records(run: RunFolder, step: int | None, batch: str | None) -> _Rec
     uses: set[tuple[int, int]] = set()
     for attempt in _recorded_attempts(run):
         shares: list[dict[str, Any]] = []
-        for rank, record in _rank_records(run.batch_records(attempt)):
+        for rank, segments in _rank_segments(run.batch_records(attempt)).items():
+            if not may_have(segments, step, batch):
+                continue
+            record = RankRecord(segments)
             if step is None and batch is None:
                 # The first record that has any steps decides which is the latest, for all ranks and attempts.
                 step = max(record.steps, default=None)

@@ -240,6 +240,18 @@ class RankRecord:
         return [step for step, step_batches in self.steps.items() if not containing.isdisjoint(step_batches)]
 
 
+def may_have(segments: list[Path], step: int | None, batch: str | None) -> bool:
+    """Whether a record may have this batch, or else this step. That is far cheaper to find out than parsing it."""
+    if batch is None and step is None:
+        return True
+    pattern = re.compile(rf'"step":\s*{step}\b' if batch is None else re.escape(batch))
+    for path in segments:
+        with suppress(OSError):  # deleted in the meantime
+            if pattern.search(read_plain(path)):
+                return True
+    return False
+
+
 def may_be_same_samples(before: list[str], now: list[str]) -> bool:
     """Return whether a step that follows a resume may have used the samples that it had `before`.
 
