@@ -8,6 +8,7 @@ import json
 import math
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -140,13 +141,14 @@ def _count_parameters(tensors: Mapping[str, tuple[str, list[int]]], source: str)
 def from_latest_checkpoint(directory: StoragePath) -> StoredModel | None:
     """Read the newest complete checkpoint in `directory`. Return None if there is none or its store is unreachable."""
     try:
-        checkpoints = scan(directory)
+        checkpoints = scan(directory, tensors=False)
     except StoreError:
         checkpoints = []
 
     for checkpoint in checkpoints:
-        if checkpoint.state != "complete" or checkpoint.manifest is None:
-            continue
-        if model := _from_manifest(checkpoint.manifest, checkpoint.path):
-            return model
+        # A running job may have pruned the checkpoint since the listing.
+        with suppress(OSError, CheckpointError, UnicodeDecodeError, StoreError):
+            path = checkpoint.path
+            if checkpoint.state == "complete" and (model := _from_manifest(manifest.read_outline(path), path)):
+                return model
     return None

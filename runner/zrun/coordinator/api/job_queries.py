@@ -144,7 +144,7 @@ def _add_history(router: APIRouter, requested_job: Any) -> None:
     async def checkpoints(record: JobRecord = requested_job) -> CheckpointList:
         """List the contents of the checkpoint directory, newest first."""
         folder = parse_location(record.spec.checkpoint.dir, record.folder.root)
-        stored = await asyncio.to_thread(scan, folder)
+        stored = await asyncio.to_thread(scan, folder, tensors=False)
         rows = [
             {
                 "step": checkpoint.step,
