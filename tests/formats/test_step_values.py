@@ -4,9 +4,10 @@ import pytest
 
 from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
+from zrun.formats import line_blocks
 from zrun.formats.metrics import step_values
 from zrun.formats.metrics.points import Summary
-from zrun.formats.metrics.records import Record
+from zrun.formats.metrics.records import Record, read_records
 from zrun.formats.metrics.step_values import read_step_values
 
 
@@ -37,3 +38,14 @@ def test_too_much_work_is_refused_rather_than_cut_short(folder, monkeypatch, lim
     monkeypatch.setattr(step_values, limit, 3)
     with pytest.raises(UsageError):
         read_step_values(folder, "loss", range(9))
+
+
+@pytest.mark.parametrize("steps", [range(3), range(990, 1010), range(1000, 2000), range(10_999, 11_001)])
+def test_blocks_without_the_steps_are_not_split_into_lines(tmp_path, monkeypatch, steps):
+    path = tmp_path / "a.jsonl"
+    path.write_bytes(b"".join(Record(step, 1, 0, step, step + 1, {"loss": 1}).to_line() for step in range(12_000)))
+    blocks = []
+    split = line_blocks.split
+    monkeypatch.setattr(line_blocks, "split", lambda block: blocks.append(block) or split(block))
+    assert [record.step for record in read_records([path], steps)] == list(steps)
+    assert sum(map(len, blocks)) < path.stat().st_size / 2

@@ -7,17 +7,17 @@ after an append may leave a torn line, and its successor may append the same lin
 import heapq
 import json
 import math
-import os
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
 from zrun.core.strings.text import escape_surrogates, limit_integers, shorten_strings
+from zrun.formats import line_blocks
 
 Value = float | int | bool | str | None
 LONGEST_TEXT: Final = 4000
@@ -25,6 +25,7 @@ _NON_FINITE: Final = ("nan", "inf", "-inf")
 _STEP: Final = re.compile(rb'"step":(\d{1,19}),')
 """A line's first match is the record's own step, which precedes its values."""
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
+_decode: Final = json.JSONDecoder().decode
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +48,7 @@ class Record:
     def parse(cls, line: bytes) -> "Record | None":
         """Return None for a damaged line. Unknown keys are ignored."""
         try:
-            fields = json.loads(line)
+            fields = _decode(line.decode())
             return cls(
                 at=float(fields["at"]),
                 attempt=int(fields["attempt"]),
@@ -94,11 +95,8 @@ def read_records(files: Iterable[Path], steps: range | None = None) -> Iterator[
 
 def _read_file(path: Path, steps: range | None) -> Iterator[Record]:
     """Yield a node's records without the damaged and the repeated ones."""
-    lines = _read_lines(path)
-    if steps is not None:
-        lines = (line for line in lines if (step := _STEP.search(line)) and int(step[1]) in steps)
     newest: dict[tuple[int, int], Record] = {}
-    for record in filter(None, map(Record.parse, lines)):
+    for record in filter(None, map(Record.parse, _read_lines(path, steps))):
         before = newest.get((record.attempt, record.rank))
         # A repeated line has neither a higher count nor a later time. The count alone would not tell, because it
         # starts again if a rank re-executes itself.
@@ -107,14 +105,24 @@ def _read_file(path: Path, steps: range | None) -> Iterator[Record]:
             yield record
 
 
-def _read_lines(path: Path) -> Iterator[bytes]:
-    """Yield a file's lines. It is reopened for each block, since a job may have more nodes than can be open at once."""
+def _read_blocks(path: Path) -> Iterator[bytes]:
+    """Yield a file in blocks. It is reopened for each, since a job may have more nodes than can be open at once."""
     offset = 0
     while True:
-        with os.fdopen(open_plain(path), "rb") as file:
-            file.seek(offset)
-            lines = file.readlines(1 << 16)
-            offset = file.tell()
-        if not lines:
+        with line_blocks.opened(path) as handle:
+            block = line_blocks.read_after(handle, offset, 1 << 16)
+        if not block:
             return
-        yield from lines
+        offset += len(block)
+        yield block
+
+
+def _read_lines(path: Path, steps: range | None) -> Iterator[bytes]:
+    if steps is None:
+        return chain.from_iterable(map(line_blocks.split, _read_blocks(path)))
+    # Most blocks have no step in the same thousands, and one search shows that.
+    thousands = range(steps.start // 1000, (steps.stop - 1) // 1000 + 1)
+    numbers = "|".join(rf"{thousand}\d{{3}}" if thousand else r"\d{1,3}" for thousand in thousands)
+    nearby_step = re.compile(f'"step":(?:{numbers}),'.encode())
+    lines = chain.from_iterable(map(line_blocks.split, filter(nearby_step.search, _read_blocks(path))))
+    return (line for line in lines if (step := _STEP.search(line)) and int(step[1]) in steps)

@@ -43,8 +43,12 @@ def metrics(
 
     def select() -> Iterator[Record]:
         for record in read_records(files):
-            values = {name: value for name, value in record.values.items() if not names or name in names}
-            if values and attempt in (None, record.attempt) and (not ranks or record.rank in ranks):
+            if attempt not in (None, record.attempt) or (ranks and record.rank not in ranks):
+                continue
+            if not names:
+                if record.values:
+                    yield record
+            elif values := {name: value for name, value in record.values.items() if name in names}:
                 yield replace(record, values=values)
 
     try:
