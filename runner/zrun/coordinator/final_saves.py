@@ -18,10 +18,14 @@ def running_jobs(cluster: ClusterState) -> list[JobRecord]:
     return [
         job
         for job in cluster.unfinished_jobs.values()
-        if (job.state.stage in ACTIVE_STAGES or job.state.persisting is not None)
+        if (job.state.stage in ACTIVE_STAGES or _may_write_snapshot(job))
         and job.state.latest_attempt is not None
         and any(node in cluster.agent_links for node in job.state.latest_attempt.nodes)
     ]
+
+
+def _may_write_snapshot(job: JobRecord) -> bool:
+    return job.state.persisting is not None or job.state.is_handing_over
 
 
 async def wait_for_final_saves(cluster: ClusterState) -> None:
@@ -31,7 +35,7 @@ async def wait_for_final_saves(cluster: ClusterState) -> None:
     """
     began = cluster.silence_clock.now  # this clock skips our own stalls, during which reports wait unread
     while jobs := running_jobs(cluster):
-        saving = [job for job in jobs if job.state.stage in LEAVING or job.state.persisting is not None]
+        saving = [job for job in jobs if job.state.stage in LEAVING or _may_write_snapshot(job)]
         graces = [max(job.spec.preempt.grace_s, job.spec.stop_grace_s) for job in saving]
         # Without a saving job, wait only for the agents' notice. Otherwise add the longest grace and a margin.
         if cluster.silence_clock.now - began >= NOTICE_S + (max(graces) + GUARD_S if graces else 0.0):

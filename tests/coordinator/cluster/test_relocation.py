@@ -3,6 +3,7 @@
 import pytest
 from tests.simulation.shared import SimulatedCluster
 
+from zrun.coordinator.final_saves import running_jobs
 from zrun.core.states import JobState
 from zrun.decisions.actions import PublishState
 from zrun.decisions.events import CheckpointCommitted, NodeDrained, ProtectionReported, ScriptSaved
@@ -178,6 +179,7 @@ def test_a_snapshot_is_written_before_the_job_moves(sim):
     sim.passes(20.0)
     assert (sim.on(job), is_held(sim, job)) == ([], True)
     assert job.state.reason == "n1 writes the newest snapshot to disk before it shuts down"
+    assert running_jobs(sim.cluster) == [job], "a coordinator that shuts down too waits for the write"
     says["persisted"] = Persisted(1, 1, 4, path="/ckpt/step-000004")
     sim.passes(5.0)
     assert sim.on(job) == ["n2"]
