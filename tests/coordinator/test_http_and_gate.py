@@ -49,7 +49,7 @@ def test_agents_are_served_before_the_api_is_mounted_and_other_requests_wait_for
             assert not waiting.done()
         finally:
             client.portal.call(gateway.mount, site.app)
-        assert waiting.result(30).json() == {"nodes": []}
+        assert waiting.result(30).json() == {"nodes": [], "may_drain": True}
 
 
 def test_every_route_answers_401_without_a_token(site: Site) -> None:

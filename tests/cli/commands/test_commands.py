@@ -50,7 +50,8 @@ def test_every_command_is_in_the_help_and_has_help(capsys: Captured) -> None:
     assert "zrun launch --observe " in shown
     promised = (
         "run launch status ls logs stop save debug resume restart describe events top wait stacks incidents ckpt batches plan "
-        "drill check init schema render doctor dashboard coordinator agent token completion rm clean bundle metrics profile"
+        "drill check init schema render doctor dashboard coordinator agent token completion rm clean bundle metrics profile "
+        "drain"
     )
     assert set(promised.split()) == set(COMMANDS)
     for name in COMMANDS:

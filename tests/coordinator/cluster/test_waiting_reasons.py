@@ -51,6 +51,6 @@ def test_a_job_that_the_cluster_cannot_serve_says_so(sim):
     )
 
 
-def test_an_empty_cluster_is_named(tmp_path):
+def test_a_job_on_an_empty_cluster_blames_no_agent(tmp_path):
     with SimulatedCluster(tmp_path, 0) as sim:
-        assert reason(sim, sim.submit("toy")) == "waiting for a node: no node has joined the cluster"
+        assert reason(sim, sim.submit("toy")) == "waiting for a node"

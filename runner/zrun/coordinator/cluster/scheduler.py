@@ -100,14 +100,12 @@ class Scheduler:
     def _describe_unknown_nodes(self, request: ResourceRequest) -> str:
         """Say so if the job needs nodes that have not joined the cluster."""
         nodes = self._cluster.node_table.nodes
-        if hosts := self._cluster.jobs[request.job].spec.placement.hosts:
+        if hosts := self._cluster.unfinished_jobs[request.job].spec.placement.hosts:
             labelled_hosts = {entry.report.labels.get(HOST) for entry in nodes.values() if entry.report is not None}
             missing = [host for host in hosts if host not in nodes and host not in labelled_hosts]
             if len(hosts) - len(missing) < request.min_nodes and missing:
                 return f"no agent has joined from {format_list(missing, 3)}"
-        if not nodes:
-            return "no node has joined the cluster"
-        if len(nodes) >= request.min_nodes:
+        if not 0 < len(nodes) < request.min_nodes:
             return ""
         return f"the cluster has only {len(nodes)} node{'s' if len(nodes) > 1 else ''}"
 
