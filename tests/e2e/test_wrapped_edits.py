@@ -17,13 +17,13 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and os.environ["RANK"] == "0"
 """
 
 
-@pytest.mark.parametrize(("name", "nproc"), [("model.py", 2), ("job.sh", 1), ("notes.txt", 2)])
-def test_only_an_edit_of_a_used_file_stops_the_restart(tmp_path, name, nproc):
+@pytest.mark.parametrize("name", ["model.py", "job.sh", "notes.txt"])
+def test_only_an_edit_of_a_used_file_stops_the_restart(tmp_path, name):
     (tmp_path / "train.py").write_text(TRAIN)
     (tmp_path / "model.py").write_text("RATE = 1\n")
     (tmp_path / "job.sh").write_text("set -e\npython train.py\ntrue\n")
     variables = os.environ | {"XDG_STATE_HOME": str(tmp_path / "state"), "EDIT": f"echo RATE=2 >> {name}"}
-    command = [*ZRUN, "--standalone", f"--nproc-per-node={nproc}", "--max-restarts=2", "--no-python", "bash", "job.sh"]
+    command = [*ZRUN, "--standalone", "--nproc-per-node=2", "--no-python", "bash", "job.sh"]
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     if name == "notes.txt":
         assert done.returncode == 0, done.stderr
