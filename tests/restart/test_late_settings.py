@@ -128,3 +128,12 @@ def test_a_resume_that_reads_its_settings_after_the_restore_does_not_take_them_f
     use("settings.yaml")
     job.edit("settings.yaml")
     job.stops("settings.yaml was edited", 3)
+
+
+def test_a_requested_resume_finds_no_edit_in_a_file_of_the_earlier_launch(job):
+    make("launcher.pid")
+    job.start()
+    job.steps.append(1)
+    use("launcher.pid")
+    job.edit("launcher.pid")
+    job.restarts(requested=2)

@@ -250,8 +250,11 @@ class Edits:
                 # The node's scripts have begun.
                 self.changes = InputChanges(edited=entry["edited"], written=record.list_written(self._entries))
                 return False
-        self.changes = find_changes(self._entries, requested, node_dir.name, origin.place)
-        return requested == origin.requested
+        is_automatic = requested == origin.requested
+        # What is read in mid-training may belong to one launch, like a file with a process id. A resume does not warn.
+        entries = [entry for entry in self._entries if is_automatic or not entry.get("is_late")]
+        self.changes = find_changes(entries, requested, node_dir.name, origin.place)
+        return is_automatic
 
     def list_since(self, attempt: int) -> list[str]:
         """Return the files that were edited or deleted after `attempt` had begun, and that the job has taken."""
