@@ -98,6 +98,7 @@ def test_every_operation_returns_its_declared_model(show, client):
     client.read_stream("/api/stream/page", "JobHistory", "LiveUpdate")
     client.call("post", "/api/nodes/check")
     client.call("post", "/api/nodes/examine", json={"within_s": 0.01})
+    client.call("post", "/api/nodes/{node}/drain", json={"undo": True})
     for path in ("/api/nodes/join-token", "/api/nodes/{node}/clear", f"{JOB}/save", f"{JOB}/restart"):
         client.call("post", path)
     client.call("get", f"{JOB}/save", params={"mark": client.call("get", f"{JOB}/forecast").json()["save_mark"]})
