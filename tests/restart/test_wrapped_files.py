@@ -9,7 +9,7 @@ import pytest
 from tests.restart.edited_jobs import job, make
 from tests.worker.hooked import install
 
-from zrun.restart.edits import hooks, wrappers
+from zrun.restart.edits import hooks, record, wrappers
 
 __all__ = ["install", "job"]
 
@@ -93,3 +93,23 @@ def test_what_the_shell_or_its_programs_write_is_no_edit(job, run, script):
 def test_the_program_finds_its_own_module_with_a_standard_name(job, run):
     make("queue.py")
     assert run("python train.py", "import queue, sys\nprint(queue.RATE, sys.path[0])") == f"1 {Path.cwd()}\n"
+
+
+COMPILED_STEP = """
+import torch
+optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+step = torch.compile(lambda: optimizer.step(), backend="eager")
+torch._logging.set_logs(all=40)
+step()
+step()
+torch._dynamo.config.error_on_recompile = True
+step()
+open("settings.yaml").read()
+"""
+
+
+@pytest.mark.long
+def test_a_compiled_step_is_counted_without_a_warning_or_a_recompilation(job, run):
+    run("python train.py", COMPILED_STEP)
+    (entry,) = (entry for entry in record.read_all(job.root / "run") if entry.get("file", "").endswith(".yaml"))
+    assert entry["is_late"]

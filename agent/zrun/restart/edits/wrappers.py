@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from zrun.core import env
 from zrun.core.command import injection
 from zrun.core.guard import Guard
-from zrun.core.hooks import patches
+from zrun.core.hooks import dynamo, patches
 from zrun.core.hooks.table import AFTER_STEP, FEATURES
 from zrun.restart.edits import hooks
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
@@ -65,6 +65,8 @@ def watch() -> None:
     hooks.listen(recorder, reads_settings=patches.is_on("settings-files"))
     guard = Guard("the search for edited files", partial(patches.warn_once, _FEATURE))
     when_imported(FEATURES[_FEATURE].modules[0], guard.wrap(_count_steps))
+    # torch imports its optimizers before its compiler, so their hooks are not yet hidden from that.
+    when_imported("torch", guard.wrap(lambda _: dynamo.connect()))
 
     # zrun has imported standard modules, but the program's `import queue` must still find the user's file.
     sys.path.insert(0, str(Path(sys.argv[0]).resolve().parent) if has_script else absolute("."))
