@@ -63,7 +63,10 @@ def test_an_edit_below_the_shell_stops_the_restart(job, run, script, settings):
         ('true && . "$(dirname "$0")/tools/env.sh"', True),
         ("A=1 bash -x \\\n tools/env.sh 2> /dev/null", True),
         ("bash tools/outer", True),
+        ("chmod +x tools/*; nice ./tools/env.sh", True),
         ("cp tools/env.sh ..", False),
+        ("LOG=$PWD/tools/env.sh", False),
+        ("true rate=1 tools/env.sh", False),
         ("# source tools/env.sh", False),
         ("ls . tools/env.sh", False),
     ],
@@ -71,7 +74,7 @@ def test_an_edit_below_the_shell_stops_the_restart(job, run, script, settings):
 def test_a_further_script_counts_if_the_shell_runs_it(job, run, line, is_input):
     make("tools/outer")
     job.edit("tools/outer", "source $(dirname $0)/env.sh")
-    job.edit("tools/env.sh", "RATE=1")
+    job.edit("tools/env.sh", "#!/bin/sh\nRATE=1")
     run(line)
     job.edit("tools/env.sh")
     job.stops("env.sh was edited") if is_input else job.restarts()

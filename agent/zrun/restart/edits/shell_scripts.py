@@ -17,7 +17,8 @@ from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.source_record import MAX_SETTINGS_BYTES
 
 _SHELLS: Final = frozenset({"sh", "bash", "dash", "zsh", "ksh"})
-_BEFORE_COMMAND: Final = re.compile(r"[;&|({]+|exec|then|else|do|\w+=.*")
+_BEFORE_COMMAND: Final = re.compile(r"[;&|({]+|exec|then|else|do")
+_ASSIGNMENT: Final = re.compile(r"\w+=")
 _SUBSTITUTION: Final = re.compile(r"\$\([^)]*\)+|`[^`]*`")
 _COMPUTED_FOLDER: Final = re.compile(r"^.*\$[^/]*/")
 
@@ -50,12 +51,17 @@ def _list_programs(words: Sequence[str]) -> Iterator[str]:
     begins_command = True
     is_script = False
     for word in words:
-        if word.startswith("-"):
+        if word.startswith("-") or _ASSIGNMENT.match(word):
             continue
-        if is_script or (begins_command and "/" in word) or (word.startswith("./") and word.endswith(".sh")):
+        # Another program may run the script, as in `nice ./run.sh`.
+        if is_script or (begins_command and "/" in word) or (word.startswith("./") and _has_shebang(word)):
             yield word
         is_script = word.rpartition("/")[2] in _SHELLS or (begins_command and word in ("source", "."))
         begins_command = bool(_BEFORE_COMMAND.fullmatch(word))
+
+
+def _has_shebang(file: str) -> bool:
+    return _read_script(file).startswith("#!")
 
 
 def _split(line: str) -> list[str]:
