@@ -84,6 +84,7 @@ def test_a_further_script_counts_if_the_shell_runs_it(job, run, line, is_input):
     "script",
     [
         "python train.py; echo 2 > settings.yaml",
+        "sleep 0.02; cp -a . ../staged; (cd ../staged; python train.py); rm -r ../staged",
         "sleep 0.02; N=settings.yaml; date +%N > $N; python train.py; date +%N > $N",
         "python train.py; python -c \"open('settings.yaml', 'w')\"",
     ],

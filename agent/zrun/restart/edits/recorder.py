@@ -191,8 +191,10 @@ class InputRecorder:
             if b"\0" in content or self.selection.is_signal(file, content) or self.selection.links_away(file):
                 return
             self._catch_up()
-            if not (may_be_output and status.st_mtime > self._requested_at) or file in self._inputs:
-                self._add_version(file, content, is_new=status.st_mtime > self._job_began_at, is_late=is_late)
+            # A shell's `cp -a`, `rsync` or `tar` gives a new file an old time of modification.
+            made_at = max(status.st_mtime, status.st_ctime) if self.is_below_wrapper else status.st_mtime
+            if not (may_be_output and made_at > self._requested_at) or file in self._inputs:
+                self._add_version(file, content, is_new=made_at > self._job_began_at, is_late=is_late)
 
     def _add_version(self, file: str, content: bytes, *, is_new: bool, is_late: bool) -> None:
         if file in self._digests or file in self._written or file in self._ignored:
