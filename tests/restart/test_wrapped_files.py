@@ -117,3 +117,9 @@ def test_a_compiled_step_is_counted_without_a_warning_or_a_recompilation(job, ru
     run("python train.py", COMPILED_STEP)
     (entry,) = (entry for entry in record.read_all(job.root / "run") if entry.get("file", "").endswith(".yaml"))
     assert entry["is_late"]
+
+
+def test_an_interpreter_without_a_command_line_starts_quietly(run):
+    Path("embedded").mkdir()
+    Path("embedded/sitecustomize.py").write_text("import sys\nsys.orig_argv, sys.argv = [], ['']\n")
+    assert run("PYTHONPATH=$PYTHONPATH:embedded python -c 'print(1)'", disable_hooks=["ld-preload"]) == "1\n"

@@ -148,8 +148,9 @@ def _watch():
 
 def _start():
     """Below a rank's wrapper, also record the files that the program uses."""
-    # For `python -m zrun` and `/bin/zrun`, this is "zrun".
-    program = os.path.basename(sys.orig_argv[-len(sys.argv)]).partition(".")[0]
+    # For `python -m zrun` and `/bin/zrun`, this is "zrun". An embedded interpreter, as in gdb, has no command line.
+    words = sys.orig_argv[-len(sys.argv) :]
+    program = os.path.basename(words[0]).partition(".")[0] if words else ""
     if program == "zrun":  # its jobs have records of their own, and may take over launches
         os.environ.pop("ZRUN_INPUTS", None)
         os.environ.pop("ZRUN_ONLY_INPUTS", None)
