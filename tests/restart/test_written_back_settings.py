@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tests.restart.edited_jobs import in_shell, job, use
+from tests.restart.edited_jobs import in_shell, job, make, use
 from tests.worker.hooked import install
 
 from zrun.restart.edits import record
@@ -14,9 +14,9 @@ __all__ = ["install", "job"]
 FILE = Path("settings.yaml")
 
 
-def start(job, attempt=1):
+def start(job, attempt=1, *arguments):
     """Return the function that the rank's watcher thread calls."""
-    rank = job.start(attempt)._rank
+    rank = job.start(attempt, FILE.name, *arguments)._rank
     use(FILE.name)
     return lambda: rank.poll(at_boundary=False)
 
@@ -33,7 +33,7 @@ def test_only_a_change_after_the_jobs_last_write_is_an_edit(job, write):
         for step in range(2):
             write("RATE = 1\n" + "STEP\n" * (2 * attempt + step))
             poll()
-            job.steps.append(step)
+        job.steps.append(1)
     job.restarts(3)
     job.edit(FILE)
     job.stops("settings.yaml was edited", 4)
@@ -81,9 +81,21 @@ def test_a_file_that_the_job_has_made_is_no_settings_file(job):
     job.start()
     job.steps.append(1)
     in_shell("echo 1 > latest.txt")
-    poll = start(job, 2)
+    poll = start(job, 2, "latest.txt")
     use("latest.txt")
     Path("latest.txt").write_text("20")
     poll()
     job.edit("latest.txt")
     job.restarts(3)
+
+
+@pytest.mark.parametrize(("arguments", "steps"), [([], []), ([], [1]), (["--results=sweep.json"], [1])])
+def test_nor_is_one_that_the_jobs_of_a_sweep_share(job, arguments, steps):
+    make("sweep.json")
+    poll = start(job, 1, *arguments)
+    use("sweep.json")
+    job.steps += steps
+    Path("sweep.json").write_text("this job")
+    poll()
+    job.edit("sweep.json", "this job, and the next")
+    job.restarts()

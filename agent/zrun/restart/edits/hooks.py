@@ -96,7 +96,7 @@ class Listener(threading.local):
         if name.startswith(recorder.origin.node_dir):  # such as the record, which another thread writes
             return
         if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
-            if args[2] & os.O_APPEND or not recorder.note_replaced(name):
+            if args[2] & os.O_APPEND or not recorder.note_replaced(name, is_set_up=steps.is_set_up()):
                 recorder.note_written(name, is_set_up=steps.is_set_up())
         elif event == "open":
             if self.reads_settings and not name.endswith(".pyc"):
@@ -106,7 +106,7 @@ class Listener(threading.local):
                 recorder.note_copied(name, os.fsdecode(args[1]))
         elif event == "os.rename":
             recorder.note_removed(name)
-            if not recorder.note_replaced(target := os.fsdecode(args[1])):
+            if not recorder.note_replaced(target := os.fsdecode(args[1]), is_set_up=steps.is_set_up()):
                 recorder.note_removed(target)
                 recorder.note_written(target, is_set_up=steps.is_set_up())
         elif len(args) == 1 or args[1] in (None, -1):  # otherwise the name is relative to a descriptor

@@ -226,10 +226,15 @@ class InputRecorder:
             for spelling in sorted({file, os.path.realpath(file)}):
                 self.add(record.WRITTEN, file=spelling)
 
-    def note_replaced(self, name: str) -> bool:
-        """Call before a file gets a whole new content. Return whether that is a write-back, and so needs no more."""
+    def note_replaced(self, name: str, *, is_set_up: bool) -> bool:
+        """Call before a file gets a whole new content. Return whether that is a write-back, and so needs no more.
+
+        Only the set-up writes settings back, and only to a file that the command names. Any other may be a counter, a
+        registry or a table of results, which the other jobs of a sweep rewrite too.
+        """
         file = absolute(name)
-        is_settings = file in self._seen and file in self._inputs and not file.endswith(".py")
+        is_given = file in self.selection.named and not file.endswith(".py")
+        is_settings = is_set_up and is_given and file in self._seen and file in self._inputs
         if not is_settings or file in self._new or file in self._written or file in self._ignored:
             return False
         with self._lock:
