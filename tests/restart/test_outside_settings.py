@@ -8,6 +8,7 @@ from tests.restart.edited_jobs import in_shell, job, make, read_in_library, use
 from tests.worker.hooked import install
 
 from zrun.core.storage import reads
+from zrun.restart.edits import callers
 from zrun.restart.edits.selection import InputSelection
 
 __all__ = ["install", "job"]
@@ -19,8 +20,7 @@ __all__ = ["install", "job"]
         ("../conf/model/small.yaml", read_in_library, True),
         ("../.env", read_in_library, True),
         ("../prompts/system.txt", use, True),
-        ("../hub/refs/main", read_in_library, False),
-        ("../.bashrc", use, False),
+        ("../README.md", read_in_library, False),
         ("../.config/tool/settings.yaml", use, False),
         ("../.cache/tool/index.json", use, False),
         ("../lib/site-packages/tool/defaults.yaml", use, False),
@@ -38,22 +38,36 @@ def test_which_files_are_inputs(job, monkeypatch, name, read, is_input):
 
 
 @pytest.mark.parametrize(
-    ("project", "file", "is_input"),
+    ("root", "file", "is_input"),
     [
-        ("/home/me/lab/src", "/mnt/configs/a.yaml", True),
-        ("/home/me/.work/lab/src", "/home/me/.work/lab/conf/a.yaml", True),
-        ("/workspace/src", "/workspace/conf/a.yaml", True),
-        ("/opt/ml/code", "/opt/ml/input/config/hyperparameters.json", True),
-        ("/opt/ml/code", "/opt/rocm/version.json", False),
-        ("/tmp/lab", "/tmp/ray/ports.json", False),
-        ("/home/me/lab", "/etc/hosts", False),
-        ("/home/me/lab", "/proc/meminfo", False),
-        ("/home/me/lab", "/var/run/secrets/token", False),
-        ("/home/me/lab", f"{sys.prefix}/conda-meta/torch.json", False),
+        ("home/lab/src", "home/lab/conf/a.yaml", True),
+        ("home/.work/lab/src", "home/.work/lab/conf/a.yaml", True),
+        ("home/repository/tools/vision", "home/repository/conf/a.yaml", True),
+        ("home/lab", "home/tokens/key.json", False),
+        ("home/lab", "home/.bashrc", False),
+        ("home/lab/src", "vault/secrets/token", False),
+        ("home/lab/src", "data/index.json", False),
+        ("scratch/repository", "scratch/results.json", False),
+        ("common/lab", "common/ray/ports.json", False),
+        ("opt/lab", "opt/conda/conda-meta/torch.json", False),
     ],
 )
-def test_the_machines_files_are_none(project, file, is_input):
-    assert InputSelection([], [project]).may_be_input(file) == is_input
+def test_only_the_projects_files_are_inputs(tmp_path, monkeypatch, root, file, is_input):
+    for folder in (root, "common", "home/.git", "home/repository/.git", "scratch/repository/.git"):
+        (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+    (tmp_path / "common").chmod(0o1777)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(sys, "prefix", str(tmp_path / "opt/conda"))
+    assert InputSelection([], [str(tmp_path / root)]).may_be_input(str(tmp_path / file)) == is_input
+
+
+def test_a_file_outside_the_project_costs_no_look_at_the_stack(job, monkeypatch):
+    job.start()
+    looks = []
+    monkeypatch.setattr(callers, "find_site", lambda: looks.append(1))
+    job.steps.append(1)
+    use("/etc/passwd")
+    assert not looks
 
 
 def test_a_rotating_secret_is_no_input(job):

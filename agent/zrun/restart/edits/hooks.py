@@ -284,9 +284,10 @@ class Edits:
         )
 
 
-def select_inputs(arguments: Sequence[str]) -> InputSelection:
+def select_inputs(arguments: Sequence[str], more_roots: Sequence[str] = ()) -> InputSelection:
     named = [absolute(name) for name in list_named_files(arguments)]
-    return InputSelection(named, [absolute("."), *([] if arguments[0] == "-m" else [str(Path(named[0]).parent)])])
+    script_folders = [] if arguments[0] == "-m" else [str(Path(named[0]).parent)]
+    return InputSelection(named, [absolute("."), *script_folders, *more_roots])
 
 
 def record_arguments(recorder: InputRecorder, arguments: Sequence[str]) -> None:

@@ -50,7 +50,7 @@ class InputRecorder:
         self._originals: dict[str, str] = {}
         """The source of each copy that the process has made."""
         self._unread_counts: Counter[tuple[bool, bool]] = Counter()
-        """By whether the file existed and lies outside the project, so that no series crowds out a rewritten one."""
+        """By whether the file existed and lies outside the roots, so that no series crowds out a rewritten one."""
         self._own_entries: list[Entry] = []
         self._unwritten: list[Entry] = []
 
@@ -132,8 +132,9 @@ class InputRecorder:
         self._note_input(absolute(name), is_module=False)
 
     def may_need(self, file: str) -> bool:
-        """Whether a read of the file can still change the record. This spares a polled file any further cost."""
-        return (file not in self._ignored and file not in self._written) or file in self._originals
+        """Whether a read of the file can still change the record. This spares polled files and data further cost."""
+        is_settled = file in self._ignored or file in self._written or self.selection.is_far(file)
+        return not is_settled or file in self._originals
 
     def is_data(self, file: str, reading: Reading) -> bool:
         return file not in self._inputs and self._readings.is_data(reading.site)

@@ -2,8 +2,11 @@
 
 import os
 import re
+import stat
 import sys
 from collections.abc import Iterable
+from itertools import takewhile
+from pathlib import Path
 from typing import Final
 
 from zrun.core import env
@@ -23,16 +26,19 @@ _GENERATED_IN: Final = (
 )
 """The variables that name a folder of zrun's, or a library's cache."""
 _TOOL_FOLDERS_IN: Final = ("XDG_CACHE_HOME", "XDG_STATE_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
-_SYSTEM_FOLDER: Final = re.compile(r"/(bin|boot|dev|etc|lib\w*|nix|opt|proc|run|sbin|snap|sys|tmp|usr|var)/")
-_SETTINGS_SUFFIXES: Final = (".yaml", ".yml", ".json", ".jsonnet", ".toml", ".gin", ".ini", ".cfg", ".conf", ".env")
 
 
 class InputSelection:
-    """Takes normalized absolute paths. `named` are the files on the command line, and `roots` the project's folders."""
+    """Takes normalized absolute paths. `named` are the files on the command line.
+
+    `roots` are the working directory and the script's folder. Settings may lie anywhere in their *projects*, as with
+    Hydra's `../conf`. What lies further away, such as a token or a shared index, is not edited for an experiment.
+    """
 
     def __init__(self, named: Iterable[str], roots: Iterable[str]) -> None:
         self.named = frozenset(named)
         self.roots = tuple(os.path.join(root, "") for root in roots)  # noqa: PTH118 - with a final slash
+        self._projects = tuple(os.path.join(_find_project(Path(root)), "") for root in self.roots)  # noqa: PTH118
 
     def may_be_input(self, file: str) -> bool:
         if file.endswith(".pyc"):
@@ -47,21 +53,25 @@ class InputSelection:
         if file in self.named:
             return not file.startswith(("/dev/fd/", "/dev/std", "/proc/"))
         if not root:
-            shared = max((_find_shared_folder(file, root) for root in self.roots), key=len)
-            if _is_of_machine(file, shared):
+            project = max((project for project in self._projects if file.startswith(project)), key=len, default="")
+            if not project or self._lies_in(file, (sys.prefix, sys.base_prefix, *map(env.get, _TOOL_FOLDERS_IN))):
                 return False
-            inner_path = f"/{file.removeprefix(shared)}"
+            inner_path = f"/{file.removeprefix(project)}"
         # Hidden folders and installed packages have the settings of tools.
         folder = inner_path.rpartition("/")[0]
         is_of_tool = "/." in folder or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
         return not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
 
     def is_outside(self, file: str) -> bool:
-        """Whether the file is no module, lies outside the project's folders, and is named by no argument."""
+        """Whether the file is no module, lies outside the roots, and is named by no argument."""
         return not (file.startswith(self.roots) or file in self.named or file.endswith(".py"))
 
+    def is_far(self, file: str) -> bool:
+        """Whether it also lies outside the projects, and so is no input. This is much quicker than `may_be_input`."""
+        return self.is_outside(file) and not file.startswith(self._projects)
+
     def links_away(self, file: str) -> bool:
-        """Whether a link leads from outside the project to what is no input, as to Kubernetes' rotating secrets."""
+        """Whether a link leads from outside the roots to what is no input, as to Kubernetes' rotating secrets."""
         return self.is_outside(file) and not self.may_be_input(os.path.realpath(file))
 
     def is_signal(self, file: str, content: bytes) -> bool:
@@ -71,33 +81,36 @@ class InputSelection:
 
     def needs_own_reader(self, file: str) -> bool:
         """Whether the file is an input only if the user's own code reads it, as a prompt. No argument names it."""
-        if self.is_outside(file):
-            return not file.endswith(_SETTINGS_SUFFIXES)
         name = file.rpartition("/")[2]
         is_prose = name.endswith(_DOCUMENT_SUFFIXES) or name.removesuffix(".txt") in _DOCUMENT_NAMES
         return is_prose and file not in self.named
 
     def _is_generated(self, file: str) -> bool:
-        folders = (f"{absolute(folder)}/" for folder in map(env.get, _GENERATED_IN) if folder)
+        return self._lies_in(file, map(env.get, _GENERATED_IN))
+
+    def _lies_in(self, file: str, places: Iterable[str]) -> bool:
+        folders = (f"{absolute(folder)}/" for folder in places if folder)
         # A folder that holds the whole project is no mere cache.
         return any(file.startswith(folder) and not self.roots[0].startswith(folder) for folder in folders)
 
 
-def _find_shared_folder(file: str, root: str) -> str:
-    """Return the deepest folder above both, with a final slash."""
-    start = os.path.commonprefix([file, root])  # noqa: RUF071 - cut back to a whole folder below
-    return start[: start.rfind("/") + 1]
+def _find_project(root: Path) -> Path:
+    """Return the Git repository that holds the folder, or else its parent. Neither may be a common folder."""
+    folders = list(takewhile(lambda folder: not _is_common(folder), (root, *root.parents)))
+    repositories = (folder for folder in folders if os.path.exists(folder / ".git"))  # noqa: PTH110 - never raises
+    return next(repositories, root.parent if root.parent in folders else root)
 
 
-def _is_of_machine(file: str, shared: str) -> bool:
-    """Whether a file outside the project belongs to the system or a tool. `shared` also holds the project."""
-    name = file.rpartition("/")[2]
-    if name.startswith(".") and name != ".env":  # such as ~/.bashrc
+def _is_common(folder: Path) -> bool:
+    """Whether it holds unrelated things: the home directory, a folder above that, or one for all users, like /tmp."""
+    try:
+        home = Path.home()
+        is_above_home = home.is_relative_to(folder) or home.resolve().is_relative_to(folder)
+        return is_above_home or bool(folder.stat().st_mode & stat.S_ISVTX)
+    except OSError:
         return True
-    if _SYSTEM_FOLDER.match(file) and shared.count("/") <= 2:  # but /opt/ml/conf belongs to /opt/ml/code
-        return True
-    folders = (f"{folder.rstrip('/')}/" for folder in (sys.prefix, sys.base_prefix, *map(env.get, _TOOL_FOLDERS_IN)))
-    return any(file.startswith(folder) and not shared.startswith(folder) for folder in folders)
+    except RuntimeError:  # the user has no home directory, as in some containers
+        return folder == folder.parent
 
 
 def absolute(name: str) -> str:

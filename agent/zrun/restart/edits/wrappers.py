@@ -58,8 +58,7 @@ def watch() -> None:
     has_script = sys.argv[0] not in ("", "-", "-c", "-m")
     fields = json.loads(env.get(env.INPUTS))
     arguments = sys.argv if has_script else ["-m", *sys.argv[1:]]
-    selection = hooks.select_inputs(arguments)
-    selection.roots += tuple(fields["roots"])
+    selection = hooks.select_inputs(arguments, fields["roots"])
     recorder = InputRecorder(ProcessOrigin(**fields["origin"]), selection, is_below_wrapper=True)
     hooks.record_arguments(recorder, arguments)
     hooks.listen(recorder, reads_settings=patches.is_on("settings-files"))
