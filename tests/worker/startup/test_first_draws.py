@@ -94,3 +94,10 @@ def test_so_does_a_shuffle_through_which_the_script_may_skip(run):
 @pytest.mark.parametrize("options", [{"world_size": 2}, {"has_loaded": False}, {"edited": ["train.py"]}], ids=str)
 def test_nothing_changes_for_ranks_that_share_a_seed_before_a_resume_or_after_an_edit(run, options):
     assert run(1) == run(2, **options)
+
+
+def test_a_record_that_a_crash_has_left_empty_is_none(run, tmp_path):
+    first = run(1)
+    (record,) = tmp_path.rglob("first-draws-0.json")
+    record.write_text("")
+    assert run(2) == first

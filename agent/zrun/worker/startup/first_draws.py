@@ -110,7 +110,7 @@ def is_at_first_step(rank: RankContext, torch: Any) -> bool:
         return False
     try:
         fields = json.loads(locate(rank).read_text())
-    except OSError:
+    except (OSError, ValueError):  # a node's crash may have left it empty
         return False
     numbers = _peek(torch, torch.default_generator.get_state(), fields["per_step"] + _MARK_LENGTH)
     return bool(numbers[-_MARK_LENGTH:].tolist() == fields["next"])
