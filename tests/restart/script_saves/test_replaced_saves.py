@@ -231,6 +231,20 @@ def test_a_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin, is_
     assert read(KEPT) == best != best_files()
 
 
+@pytest.mark.parametrize("limit", ["bytes", "free space"])
+def test_large_copies_of_older_attempts_are_deleted_oldest_first(begin, monkeypatch, limit):
+    run_first(begin)
+    room_for_one = BEST.stat().st_size * 3 // 2
+    if limit == "bytes":
+        monkeypatch.setattr(replacement_keeper, "_MAX_OLDER_BYTES", room_for_one)
+    else:
+        monkeypatch.setattr(file_system, "free_bytes", lambda _: 10 * room_for_one)
+    for number in range(2, 8):
+        attempt = begin(number).save(BEST).save(LAST).train()
+    assert sorted(path.name[-1] for path in KEPT.parent.iterdir()) == ["4", "5", "6", "7"]
+    assert f"{KEPT.parent.absolute()}/replaced-in-attempt-3 were deleted" in news(attempt)[0]
+
+
 def test_the_best_model_of_every_attempt_stays(begin):
     versions = [run_first(begin)]
     for number in range(2, 8):

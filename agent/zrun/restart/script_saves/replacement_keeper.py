@@ -3,8 +3,9 @@
 Many scripts do not restore their best score. After a restart, their next evaluation overwrites `best.pt` with a worse
 model. Others delete it first, so a deletion counts too, unless it is part of a rotation.
 
-Each attempt has forgotten the scores of all before it, so any attempt's copy may be the best model. The copies are
-therefore deleted only if a save of the script lacks room.
+Each attempt has forgotten the scores of all before it, so any attempt's copy may be the best model. But a job may be
+preempted hundreds of times, on a disk that others share, or under a quota that no call shows. So the copies of all but
+the last attempts stay only while they are small. A save of the script that lacks room gets the space of all.
 
 recording/series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
 without having resumed is left to recording/backup_rules.py.
@@ -32,6 +33,10 @@ from zrun.restart.script_saves.recording.series import OtherSaves, may_hold_trai
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import StepSource, training_of
 
+_KEPT_ATTEMPTS: Final = 3
+_MAX_OLDER_BYTES: Final = 10 << 30
+_MAX_OLDER_SHARE: Final = 0.1
+"""The copies of older attempts may together take that many bytes, and this share of their disk's free space."""
 _MAX_REPORTED: Final = 3
 """For each attempt and outcome. The further files are in the same folder."""
 
@@ -229,7 +234,9 @@ class ReplacementKeeper:
                 place.unlink()  # the script's write would change it
                 raise
         self._places[path] = place
-        self._folders.setdefault(folder, self._rank.attempt)
+        if folder not in self._folders:
+            self._folders[folder] = self._rank.attempt
+            self._delete_excess()
         return folder
 
     def _check_rename(self, path: Path, event: FileEvent, status: os.stat_result) -> None:
@@ -245,6 +252,18 @@ class ReplacementKeeper:
 
     def _name_of(self, path: Path) -> Path:
         return path.relative_to(self._workdir if path.is_relative_to(self._workdir) else path.anchor)
+
+    def _delete_excess(self) -> None:
+        """Delete the oldest folders, until those before the last attempts are within their limits."""
+        last_attempts = sorted(set(self._folders.values()))[-_KEPT_ATTEMPTS:]
+        older = [folder for folder, attempt in self._folders.items() if attempt not in last_attempts]
+        sizes = {folder: replaced_saves.measure(folder) for folder in older}
+        for folder in older:
+            free = file_system.free_bytes(folder)
+            total = sum(sizes.values())
+            if total > _MAX_OLDER_BYTES or 0 <= free * _MAX_OLDER_SHARE < total:
+                self._delete(folder, f"to save space; those of the last {_KEPT_ATTEMPTS} attempts stay")
+                del sizes[folder]
 
     def _list_holders(self) -> list[room.SpaceHolder]:
         """Include what other ranks have kept, or have just deleted, after which a second write may succeed."""

@@ -84,6 +84,13 @@ def undo_detach(path: Path, place: Path) -> None:
             arrived.unlink(missing_ok=True)  # a rename between two names of one file does nothing
 
 
+def measure(folder: Path) -> int:
+    """Return the bytes in an attempt's folder, which another rank may be deleting."""
+    with suppress(OSError):
+        return sum(path.lstat().st_size for path in kept_files.files_of(folder))
+    return 0
+
+
 def delete(folder: Path) -> bool:
     """Delete an attempt's folder, and return whether it existed."""
     existed = folder.exists()
