@@ -1,5 +1,6 @@
 """Finds runs that the registry does not list, as in a container with a new home directory: by path, or in ./runs."""
 
+import heapq
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +31,11 @@ def list_runs() -> tuple[list[RunEntry], list[RunEntry]]:
     hidden = {entry.job for entry in unlisted}
     unlisted.sort(key=lambda entry: entry.started, reverse=True)
     return [entry for entry in registered if entry.job not in hidden], unlisted
+
+
+def list_all_runs() -> list[RunEntry]:
+    """Return the runs that `zrun ls` and the read-only dashboard show, newest first."""
+    return list(heapq.merge(*list_runs(), key=lambda entry: entry.started, reverse=True))
 
 
 def is_path(argument: str) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
-from zrun.client import registry, slurm_record
+from zrun.client import slurm_record, unlisted_runs
 from zrun.client.disk_use import add_disk_use, without_deleted
 from zrun.client.job_argument import choose
 from zrun.client.lookup import Target, as_shown, read_json
@@ -34,11 +34,11 @@ _SILENT_FOR_S: Final = 15.0
 class _KnownRun(NamedTuple):
     target: Target
     started: float | None
-    """The time of its launch, or None if the run is not registered."""
+    """The time of its launch, or None if the run is only selected."""
 
 
 class RunCatalog:
-    """Lists and queries the user's registered runs, and `selected`, which need not be registered. All methods block.
+    """Lists and queries the runs of `zrun ls`, and `selected`, which need not be among them. All methods block.
 
     A live run is queried at its coordinator. Any other is opened as an ArchivedRun, which stays in a cache until the
     run's files change.
@@ -137,7 +137,7 @@ class RunCatalog:
             entry.job: _KnownRun(
                 Target(entry.job, entry.name, RunFolder(entry.folder), entry.coordinator), entry.started
             )
-            for entry in registry.list_runs()
+            for entry in unlisted_runs.list_all_runs()
         }
         if (selected := self._selected) is not None:
             runs[selected.job] = _KnownRun(selected, runs[selected.job].started if selected.job in runs else None)

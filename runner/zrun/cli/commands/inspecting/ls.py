@@ -5,7 +5,6 @@ printed as JSON or in a table. A row's `state` is the last known one. Its `condi
 that may no longer hold, and the table then shows it instead. With `--nodes`, the command lists a coordinator's nodes.
 """
 
-import heapq
 import re
 import sys
 import time
@@ -140,7 +139,7 @@ def _states_of(row: dict[str, Any]) -> set[str]:
 
 
 def _list_local(earliest_start: float) -> Iterator[dict[str, Any]]:
-    for entry in heapq.merge(*unlisted_runs.list_runs(), key=lambda entry: entry.started, reverse=True):
+    for entry in unlisted_runs.list_all_runs():
         # While a command's job has a launch running below it, only the launch is listed.
         if entry.started >= earliest_start and not running_launch(RunFolder(entry.folder)):
             try:
