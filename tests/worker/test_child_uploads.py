@@ -33,6 +33,8 @@ STARTS = {
 }
 PROBE = """
 import json, os, subprocess, sys
+def upload():
+    import huggingface_hub
 shell = subprocess.check_output("echo ${PYTHONPATH:-default}", shell=True, text=True)
 print(json.dumps([sys.path, sorted(sys.modules), os.environ.get("PYTHONPATH"), shell, getattr(sys, "mark", None)]))
 """
@@ -111,6 +113,27 @@ def test_the_script_keeps_its_variables_and_its_errors(tmp_path):
     run_rank(tmp_path, "; ".join(lines))
 
 
+@pytest.mark.parametrize("disabled", [[], ["ld-preload"]])
+def test_other_commands_get_no_variable_even_after_an_upload(tmp_path, disabled):
+    lines = [
+        "import pickle",
+        "pickle.dumps(os.system)",
+        "read = lambda **options: subprocess.check_output('/usr/bin/env', **options)",
+        "before, variables, own = read(), dict(os.environ), {}",
+        "assert b'zrun-keep-path-' not in before and b'upload-site' not in before",
+        "assert read(env={}) == b''",
+        "subprocess.run(['/bin/true', 'upload.py'], env=own, check=True)",
+        "subprocess.run(['true', 'upload.py'], env=os.environ, check=True)",
+        "assert (own, os.environ) == ({}, variables)",
+        "os.system(': upload.py')",
+        "assert read() == before",
+        "os.system(': upload.py')",
+        "os.system('env > seen')",
+    ]
+    run_rank(tmp_path, "; ".join(lines), disable_hooks=disabled)
+    assert [name for name in ("zrun-keep-path-", "upload-site") if name in (tmp_path / "seen").read_text()] == []
+
+
 def test_it_can_be_turned_off(tmp_path):
-    run_rank(tmp_path, "os.system('env > seen')", disable_hooks=["child-uploads"])
+    run_rank(tmp_path, "os.system('env > seen; : upload.py')", disable_hooks=["child-uploads"])
     assert [name for name in ("zrun-keep-path-", "upload-site") if name in (tmp_path / "seen").read_text()] == []

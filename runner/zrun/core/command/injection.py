@@ -7,7 +7,7 @@ turned the library off, PYTHONPATH itself is set.
 LD_PRELOAD and PYTHONPATH outlive the command, and sbatch and srun carry them to other nodes. So they name only zrun's
 installation and the user's own cache, never a temporary folder.
 
-The programs that a rank starts get upload-site/sitecustomize.py in the same way, which only filters uploads.
+A rank's subprocess that may upload gets upload-site/sitecustomize.py in the same way, which only filters uploads.
 
 The alternatives fail: scripts also assign to PATH, virtual environments ignore `usercustomize`, and a `.pth` file would
 have to be written into the user's environment.

@@ -19,6 +19,7 @@ _BY_MODULE: Final = {
     "accelerate.commands.launch": {"_terminate_process_tree": "_, ..."},
     "argparse": {"ArgumentParser._parse_known_args": "_, _, _, ..."},
     "multiprocessing.process": {"BaseProcess.start": "_"},
+    "subprocess": {"Popen._execute_child": "_, args, _, _, _, _, cwd, env, _, _, shell, ..."},
     "torch": {
         "autograd.backward": "tensors, ...",
         "cuda.manual_seed_all": "seed",

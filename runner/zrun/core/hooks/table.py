@@ -1121,6 +1121,7 @@ _LIBRARIES: Final = (
 )
 
 _OMITS_OWN_FILES: Final = "Leaves zrun's own files out of the folder"
+_PASSES_UPLOAD_HOOKS: Final = "Has a command that imports huggingface_hub load the hooks for uploads"
 
 # watch/hub_uploads.py installs those of huggingface_hub, also in the processes below a command.
 _UPLOADS: Final = (
@@ -1160,10 +1161,10 @@ _UPLOADS: Final = (
     ),
     Feature(
         "child-uploads",
-        modules=("os",),
+        modules=("subprocess",),
         installer="worker.child_uploads:install",
         without="a rank's subprocess uploads run directories",
-        hooks=_hooks("subprocess.Popen os.system", "Has the new process load the hooks for uploads", Kind.AUDIT),
+        hooks=(Hook("Popen._execute_child", _PASSES_UPLOAD_HOOKS), Hook("os.system", _PASSES_UPLOAD_HOOKS, Kind.AUDIT)),
         needs=("hub-uploads",),
     ),
 )
