@@ -80,6 +80,17 @@ def test_a_coordinator_that_was_down_forgets_it_at_its_start(cluster, add, tmp_p
     assert listed(cluster) == ["new-0000aa"]
 
 
+def test_a_coordinator_that_is_down_is_asked_only_once(cluster, add, capsys):
+    add("one-0000aa")
+    add("two-0000aa")
+    cluster.kill()
+    assert main(["clean", "--older-than", "0s", "--yes"]) == 0
+    said = capsys.readouterr().err
+    assert (said.count("no coordinator answers"), said.count("at its next start")) == (1, 2)
+    restart(cluster)
+    assert listed(cluster) == []
+
+
 def test_rm_forgets_a_finished_run_whose_directory_is_gone(cluster, add, capsys):
     shutil.rmtree(add("old-0000aa").root)
     pending = add("pending-0000aa", is_stopped=False)

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from zrun.client import registry
 from zrun.client.lookup import connect
-from zrun.core.errors import NotFoundError, UsageError, ZrunError
+from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 
 
@@ -13,21 +13,26 @@ class StillNeededError(UsageError):
     """The coordinator refuses to forget the job, because it has not finished or its run directory exists."""
 
 
-def forget_run(job: str, folder: RunFolder | None, address: str, *, was_deleted: bool) -> str:
+def forget_run(job: str, folder: RunFolder | None, address: str, silent: set[str], *, was_deleted: bool) -> str:
     """Forget a run of a standing cluster, and return a warning or "". Raises StillNeededError.
 
     `folder` is where the run has been, and `address` its coordinator, as far as they are known. Unless this command has
-    deleted it, the directory may only be out of this machine's sight.
+    deleted it, the directory may only be out of this machine's sight. `silent` collects the coordinators that have not
+    answered. They are not asked again, since each request may take seconds to fail.
     """
     warning = ""
     is_told = False
-    if address:
+    if address in silent:
+        warning = f"the coordinator may still list {job}"
+    elif address:
         try:
             _tell_coordinator(job, address, was_deleted=was_deleted)
         except StillNeededError:
             raise
         except ZrunError as error:
             warning = f"the coordinator may still list {job}: {error}"
+            if isinstance(error, UnreachableError):
+                silent.add(address)
         else:
             is_told = True
 

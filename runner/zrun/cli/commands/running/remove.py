@@ -163,6 +163,7 @@ def _remove(
     _show(all_rows, as_json=as_json)
 
     errors: list[str] = []
+    silent: set[str] = set()
     if all_rows and not dry_run and (not ask or _confirm()):
         needed_places = list_needed_places(others)  # these too may have changed during the question
         for folder, row in rows.items():
@@ -178,11 +179,11 @@ def _remove(
             errors += problems[:5]  # a few examples per run are enough to show
             if is_of_cluster and not folder.root.exists():  # a run that keeps a checkpoint stays listed
                 try:
-                    _warn(forget_run(folder.job, folder, address, was_deleted=True))
+                    _warn(forget_run(folder.job, folder, address, silent, was_deleted=True))
                 except StillNeededError as error:
                     _warn(f"the coordinator keeps {folder.job}: {error}")
         for row in absent_rows:
-            problems = _forget_absent(row["job"], coordinators[row["job"]])
+            problems = _forget_absent(row["job"], coordinators[row["job"]], silent)
             row["deleted"] = not problems
             errors += problems
         console.say(f"zrun: freed {console.size(sum(row['bytes'] for row in rows.values() if row['deleted']))}")
@@ -194,11 +195,11 @@ def _remove(
     return Exit.OWN_FAILURE if errors else Exit.DONE
 
 
-def _forget_absent(job: str, address: str) -> list[str]:
+def _forget_absent(job: str, address: str, silent: set[str]) -> list[str]:
     """Return the errors."""
     folder = next((RunFolder(entry.folder) for entry in registry.list_runs() if entry.job == job), None)
     try:
-        _warn(forget_run(job, folder, address, was_deleted=False))
+        _warn(forget_run(job, folder, address, silent, was_deleted=False))
     except StillNeededError as error:
         return [f"{job}: {error}; {error.hint}"]
     return []
