@@ -16,6 +16,7 @@ Times are *machine time*: seconds since the journal's first event.
 """
 
 import math
+from bisect import bisect_right
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
@@ -821,7 +822,8 @@ class Job:
         return attempt.running_s + (max(0.0, self.current_stage_s(now)) if is_running else 0.0)
 
     def find_attempt(self, number: int) -> AttemptRecord | None:
-        return next((attempt for attempt in reversed(self.attempts) if attempt.number == number), None)
+        index = bisect_right(self.attempts, number, key=lambda attempt: attempt.number) - 1
+        return self.attempts[index] if index >= 0 and self.attempts[index].number == number else None
 
     @property
     def attempt(self) -> int:
@@ -842,12 +844,12 @@ class Job:
         and 200, and attempt 2 has gone back to step 100. Step 200 then belongs to an abandoned history.
         """
         starts = [(attempt.number, attempt.resumed_step or 0) for attempt in self.attempts if attempt.first_step]
-        valid = [
+        valid = (
             saved
-            for saved in self.checkpoints
+            for saved in sorted(self.checkpoints, key=lambda saved: saved.step, reverse=True)
             if all(step >= saved.step for number, step in starts if number > saved.attempt)
-        ]
-        return max(valid, key=lambda saved: saved.step, default=None)
+        )
+        return next(valid, None)
 
     @property
     def due(self) -> float:

@@ -44,10 +44,16 @@ def repeated_s(incident: Incident, failed_attempt: AttemptRecord, trained_s: flo
     return incident.steps_lost * trained_s / steps
 
 
-def hung_by_attempt(job: Job, end: float, standstill: Standstill) -> dict[int, float]:
-    """Return how long each attempt has stood still while the job was RUNNING. Its hang and its standstill overlap."""
-    stalls = [(incident.attempt, _hung_after_s(job, incident)) for incident in job.incidents]
+def hung_by_attempt(job: Job, end: float, standstill: Standstill, only: int | None = None) -> dict[int, float]:
+    """Return how long each attempt, or `only` that one, has stood still while the job was RUNNING.
+
+    An attempt's hang and its standstill overlap.
+    """
+    incidents = [incident for incident in job.incidents if only in (None, incident.attempt)]
+    stalls = [(incident.attempt, _hung_after_s(job, incident)) for incident in incidents]
     for number, progress in standstill.stalled.items():
+        if only not in (None, number):
+            continue
         attempt = job.find_attempt(number)
         # An attempt that has finished was only quiet at its end.
         if attempt is not None and has_steps(attempt) and attempt.outcome != "finished":

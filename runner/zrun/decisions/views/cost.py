@@ -29,7 +29,7 @@ def incident_cost(job: Job, incident: Incident, pauses: Pauses) -> IncidentCost 
         next_attempt = None  # the job ended, and was resumed later
     setup_s, restore_s, first_step_s = _start_parts(next_attempt)
     waiting_s = None if next_attempt is None else incident.stood_s + next_attempt.ordered_at - failed_attempt.ended_at
-    hung = hung_by_attempt(job, failed_attempt.ended_at, pauses.standstill)
+    hung = hung_by_attempt(job, failed_attempt.ended_at, pauses.standstill, only=failed_attempt.number)
     return {
         "detection_s": rounded(incident.detected_s),
         "teardown_s": rounded(failed_attempt.ended_at - incident.opened_at - incident.stood_s),
