@@ -53,3 +53,17 @@ def test_each_member_of_a_sweep_keeps_its_own_run(tmp_path):
     project.begin(resume="train")
     outcomes = [project.train(member, [member]) for member in range(4)]
     assert [(one.how, one.owner) for one in outcomes] == [("passed", 0), ("resumed", 1), ("resumed", 2), ("new", 3)]
+
+
+@pytest.mark.parametrize("typed", ["trian", "train-000000"])
+@pytest.mark.parametrize("rate", [1, 2], ids=["same arguments", "other arguments"])
+def test_a_mistyped_name_or_id_starts_no_run(project, typed, rate):
+    only = give(project, 1)
+    with pytest.raises(UsageError, match=f"{typed} is not a run of train"):
+        give(project, rate, resume=typed)
+    assert [folder.name for folder in project.runs.glob("train-*")] == [only.job]
+
+
+def test_the_name_of_a_command_without_runs_starts_none(tmp_path):
+    with pytest.raises(UsageError, match="has no run"):
+        give(Project(tmp_path), 1, name="sweep", resume="sweep")

@@ -28,8 +28,9 @@ from typing import Final
 import msgspec
 
 from zrun.client.stored import read_launches, read_spec
-from zrun.core import env
+from zrun.core import env, split_runs
 from zrun.core.host.private_files import open_append
+from zrun.core.host.procfs import list_or_empty
 from zrun.core.ids import to_job_name
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.release import RELEASE
@@ -223,7 +224,8 @@ class CommandPart(RunObserver):
         """Return the object that chooses this launch's run. Despite its name, it stands for this launch alone."""
         command = replace(self._matcher, spec=self.spec)
         job = self._requested_run.job if self._requested_run else self._find_requested_lost_run(command)
-        if job is None:
+        # The choice of the run refuses a value that means no run, unless it finds that run's checkpoints.
+        if (job := job or self._find_unknown_request()) is None:
             return command
         options = self._context.options
         step = int(options["step"]) if "step" in options else None
@@ -240,6 +242,18 @@ class CommandPart(RunObserver):
         if job:
             return job if any(record.folder.job == job for record in records) else None
         return records[0].folder.job if len(records) == 1 and not records[0].has_twin else None
+
+    def _find_unknown_request(self) -> str | None:
+        """Return the value of `--resume=JOB` if it means no run of any launch. Only the first node must see those."""
+        job = self._context.options.get("resume")
+        runs_dir = Path(self._context.runs)
+        if not job or not self.is_first or RunFolder(runs_dir / job).spec_json.exists() or self._find_named_runs(job):
+            return None
+        project_runs = split_runs.find_project_runs(runs_dir)  # a split run's folder there outlasts its directory
+        split_ids = [folder.name for folder in list_or_empty(project_runs)] if project_runs else []
+        if any(job in (split_id, split_id.rpartition("-")[0]) for split_id in split_ids):
+            return None
+        return self.spec.name if job == self._context.options.get("name") else job
 
     # Passing over
 
