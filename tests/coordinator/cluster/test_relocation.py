@@ -44,7 +44,7 @@ def is_held(sim, job):
 
 def signal(sim, job):
     sim.nodes["n1"].more = {"leaving_in_s": 600.0}
-    sim.nodes["n1"].says[job.id] = {"term_seen": True}
+    sim.nodes["n1"].says.setdefault(job.id, {})["term_seen"] = True
 
 
 def shut_down(sim, job):
@@ -73,8 +73,25 @@ def test_it_moves_to_a_node_that_sees_its_save(sim, spares):
     assert not sim.cluster.node_registry.conduct, "a shutdown is no fault of the node"
 
 
-def test_without_a_save_it_moves_and_says_that_it_may_start_over(sim):
-    job = start(sim, save="")
+def start_without_steps(sim, **says):
+    job = sim.submit("toy")
+    sim.nodes["n1"].says[job.id] = {"rows": b"", **says}
+    sim.passes(3.0)
+    return job
+
+
+@pytest.mark.parametrize("are_steps_seen", [True, False])
+def test_a_training_without_a_known_save_waits_for_its_own_node(sim, are_steps_seen):
+    job = start(sim, save="") if are_steps_seen else start_without_steps(sim, unwatched=True)
+    shut_down(sim, job)
+    assert (sim.on(job), job.state.attempt) == ([], 1)
+    assert "n2 may lack what the script has saved on n1" in job.state.reason
+    come_back(sim)
+    assert sim.on(job) == ["n1"]
+
+
+def test_without_a_step_or_a_save_it_moves_and_says_that_it_may_start_over(sim):
+    job = start_without_steps(sim)
     shut_down(sim, job)
     assert sim.on(job) == ["n2"]
     assert "may start over" in told(sim, job)

@@ -144,12 +144,17 @@ def _describe_doubt(job: Job, relocation: Relocation) -> str:
     for path in find_needs(job).identical:
         if not (relocation.stamps or {}).get(path):
             return f"may lack the save {path}, which zrun could not examine on {relocation.node}"
+    if _find_saves(job):
+        return ""
     has_loaded = any(
         attempt.resumed_step or (attempt.protection is not None and attempt.protection.has_loaded)
         for attempt in job.attempts
     )
-    if has_loaded and not _find_saves(job):
+    if has_loaded:
         return f"may lack the checkpoint that the script has loaded on {relocation.node}"
+    # A script may save in a way that zrun cannot see, as with pickle, and another node would then start over.
+    if any(attempt.has_trained or not attempt.were_steps_observable for attempt in job.attempts):
+        return f"may lack what the script has saved on {relocation.node}, since zrun has seen no save"
     return ""
 
 
