@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from tests.support import buckets
-from tests.support.restart.save_requests import ask, begin
+from tests.support.restart.save_requests import ask, begin, mark_as_supervisors
 from tests.support.restart.saving_programs import OUT, Overwriting, Remembering, Rotating, Staged, step_of, train
 from tests.support.restart.verification import start
 from tests.worker.hooked import install
@@ -67,7 +67,7 @@ def test_a_restart_knows_the_extra_saves_of_earlier_attempts(begin, program):
 def test_only_the_users_request_is_kept(begin, by_supervisor, expected):
     begin()
     if by_supervisor:
-        Path("run", OWN_SAVE_REQUEST).touch()
+        mark_as_supervisors(Path("run"))
     ask(StopKind.SAVE, 13)
     train(Rotating(), 1, 31)
     assert left() == expected
@@ -80,6 +80,14 @@ def test_the_mark_of_a_request_that_was_never_served_does_not_cost_the_users_sav
     ask(StopKind.SAVE, 13)
     train(Staged(), 1, 21)
     assert left() == [10, 13, 20]
+
+
+def test_a_mark_that_was_made_while_the_rank_was_a_standby_does_not_cost_the_users_save(begin):
+    mark_as_supervisors(Path("run"))  # zrun's modules are already imported, as in a standby
+    begin(2)
+    ask(StopKind.SAVE, 13, attempt=2)
+    train(Rotating(), 1, 31)
+    assert left() == [13, 20, 30]
 
 
 @pytest.mark.parametrize("program", [Rotating, Staged])

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import pytest
 import torch
 from tests.support.restart.attempts import attempt
+from tests.support.restart.save_requests import mark_as_supervisors
 from tests.worker.hooked import install
 
 from zrun.agent.host.health import full_disks
 from zrun.agent.launch import rank_settings
 from zrun.core import env
 from zrun.core.host import file_system
-from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.formats.checkpoint import pins, pruning
 from zrun.formats.checkpoint.directory import scan
 from zrun.formats.script_saves import ledger
@@ -119,7 +119,7 @@ def test_pinned_and_requested_checkpoints_and_those_of_a_session_stay(start):
 
 def test_the_save_before_a_time_limit_is_a_cache_and_the_users_next_one_is_not(start, tmp_path):
     job = start()
-    (tmp_path / "run" / OWN_SAVE_REQUEST).touch()
+    mark_as_supervisors(tmp_path / "run")
     for step in (1, 2):
         job.cache.note_user_request(step)
         job.save(step)

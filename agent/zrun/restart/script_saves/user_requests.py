@@ -4,18 +4,14 @@ The user asks with `zrun save`, and the supervisor shortly before Slurm's time l
 same way, so the supervisor marks its own with a file in the run directory.
 """
 
-import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from zrun.core import env
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.run_dir import OWN_SAVE_REQUEST
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
-
-_STARTED_AT: Final = time.time()
 
 
 class UserRequests:
@@ -31,7 +27,7 @@ class UserRequests:
         """Note a request to save the job's `step`, and return whether it is the user's. Each saver may call this."""
         if step != self._latest_step:
             self._latest_step = step
-            self._is_latest_from_user = not _take_supervisors_flag()
+            self._is_latest_from_user = not _take_supervisors_flag(self._rank)
             self._is_open = self._is_latest_from_user
         return self._is_latest_from_user
 
@@ -49,14 +45,14 @@ class UserRequests:
         return was_open and (is_of_this_step or not is_for_stop)
 
 
-def _take_supervisors_flag() -> bool:
+def _take_supervisors_flag(rank: RankContext) -> bool:
     """Remove the file that marks a save request as zrun's own, and return whether it counts.
 
-    A flag from before this process is of a request that was never served.
+    A flag from before this rank is of a request that was never served.
     """
     flag = Path(env.get(env.RUN_DIR), OWN_SAVE_REQUEST)
     with suppress(OSError):
         made_at = flag.stat().st_mtime
         flag.unlink()
-        return made_at >= _STARTED_AT
+        return made_at >= rank.started_at
     return False

@@ -58,6 +58,8 @@ class RankContext:
     world_size: int
     attempt: int
     settings: RankSettings
+    started_at: float = field(default_factory=time.time)
+    """The Unix time at which this process became a rank. A standby has started, and imported zrun, long before."""
 
     # The ways to the agent
     heartbeat: HeartbeatWriter | None = None
