@@ -26,3 +26,12 @@ def test_a_missing_or_empty_save_has_no_stamp(tmp_path):
     assert (stamp(tmp_path / "none"), stamp(tmp_path)) == ("", "")
     stamps = stamp_paths([str(tmp_path), str(tmp_path / "none")], [])
     assert [bool(text) for text in stamps.values()] == [True, False]
+
+
+def test_copies_of_a_script_are_told_apart_by_their_content(tmp_path):
+    scripts = [tmp_path / name for name in "abc"]
+    for age, (script, text) in enumerate(zip(scripts, ["lr = 1", "lr = 1", "lr = 2"], strict=True)):
+        script.write_text(text)
+        os.utime(script, (age, age))
+    original, copy, edited = stamp_paths(map(str, scripts), ()).values()
+    assert original == copy != edited

@@ -104,6 +104,7 @@ def test_without_a_step_or_a_save_it_moves_and_says_that_it_may_start_over(sim):
         (SAVE, "", f"n2 does not see {SAVE}"),
         (SAVE, "another job's", f"n2 has another {SAVE} than n1"),
         ("/code/x.py", "", "n2 does not see /code/x.py"),
+        ("/code/x.py", "an older copy", "n2 has another /code/x.py than n1"),
     ],
 )
 def test_it_waits_for_its_own_node_if_the_other_lacks_a_file(sim, path, stamp, reason, spares):

@@ -37,7 +37,7 @@ class Needs:
     """The paths that a node must see to continue the job."""
 
     present: tuple[str, ...]
-    """These need only exist. A run directory has a unique name, so that includes the saves inside it."""
+    """These need only exist, apart from the script. A run directory has a unique name, so that includes its saves."""
     identical: tuple[str, ...]
     """The other saves, which must have the old node's stamps."""
 
@@ -163,10 +163,13 @@ def _describe_missing(job: Job, relocation: Relocation, answer: FilesSeen) -> st
     old_stamps = relocation.stamps or {}
     # The old node must only have what it had. A reboot may have emptied a disk, or a mount may not be back yet.
     is_old_node = answer.node == relocation.node
+    # Another version of the script would count as an edit, and fail the job.
+    script = _find_script(job.spec) if job.spec is not None else None
+    compared = {*needs.identical, str(script)} if old_stamps.get(str(script)) else set(needs.identical)
     for path in needs.paths:
         if not answer.stamps[path] and (old_stamps.get(path) or not is_old_node):
             return f"does not see {path}"
-        if not is_old_node and path in needs.identical and answer.stamps[path] != old_stamps.get(path):
+        if not is_old_node and path in compared and answer.stamps[path] != old_stamps.get(path):
             return f"has another {path} than {relocation.node}"
     return ""
 
@@ -203,11 +206,15 @@ def _find_code(spec: JobSpec) -> list[Path]:
     """Return the working directory, and the script and the interpreter if the job gives their paths."""
     workdir = Path(spec.workdir)
     paths = [workdir]
-    script = spec.run[0] if spec.run else "-"
-    is_found_by_name = script.startswith("-") or (spec.launcher == "exec" and "/" not in script)
-    if not is_found_by_name:
-        paths.append(workdir / script)
+    if (script := _find_script(spec)) is not None:
+        paths.append(script)
     # The setup commands may be what installs the interpreter.
     if spec.python and "/" in spec.python and not spec.setup:
         paths.append(workdir / spec.python)
     return paths
+
+
+def _find_script(spec: JobSpec) -> Path | None:
+    script = spec.run[0] if spec.run else "-"
+    is_found_by_name = script.startswith("-") or (spec.launcher == "exec" and "/" not in script)
+    return None if is_found_by_name else Path(spec.workdir) / script
