@@ -31,6 +31,7 @@ from zrun.decisions.views.goodput import goodput, time_by_cause
 from zrun.decisions.views.rank_grid import MAX_UNHEALTHY, Cell, ranks_view
 from zrun.decisions.views.ranks import NodeRows, pace
 from zrun.decisions.views.standstill import LastProgress, Standstill
+from zrun.decisions.views.status import job_summary, verdict_view
 from zrun.wire.report import Protection
 
 ALIVE = RowFlag.ALIVE | RowFlag.STEPPING
@@ -284,3 +285,10 @@ def test_ranks_are_picked_from_the_middle() -> None:
         [block(*[row(rank) for rank in range(8)]), block(*[row(rank) for rank in range(8, 16)], node="b")]
     )
     assert [(one["node"], one["rank"]) for one in rank_rows(running().job, told, 7, 2)] == [("a", 7), ("b", 8)]
+
+
+def test_a_job_that_has_ended_has_the_step_of_its_verdict_and_its_list_row() -> None:
+    play = running().given(verified(1, 50), asks("stop_now"), heard("a", "idle", 1, step=50))
+    assert play.job.has_ended
+    now = live_view(play.job, play.now, LiveReports([block(row(0, 51), row(1, 51))]))
+    assert now["step"] == verdict_view(play.job)["step"] == job_summary(play.job, {})["step"] == 50

@@ -88,7 +88,8 @@ def live_view(job: Job, now: float, reports: LiveReports) -> LiveStatus:
         "state": job.state.value,
         "reason": truncate_strings(job.reason),
         "attempt": job.attempt,
-        "step": reached_step(job, job_pace.step),
+        # The last rows of a job that has ended may be in a step that failed. Its verdict has the journaled step.
+        "step": reached_step(job, 0 if job.has_ended else job_pace.step),
         "total_steps": reports.total_steps or None,
         "step_s": round(job_pace.step_s, 6) or None,
         "goodput": goodput(job, now, Pauses(reports.standstill, reports.save_seconds)),
