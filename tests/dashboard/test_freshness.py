@@ -190,3 +190,6 @@ def test_a_job_whose_agent_is_dead_is_unknown_and_its_counter_runs_on(show, open
     expect(page.locator(".link")).to_have_text("live")
     page.screenshot(path=tmp_path / "job.png")
     listing.screenshot(path=tmp_path / "list.png")
+    listing.get_by_label("Filter jobs").fill("unknown contact")
+    expect(listing.locator(".jobs header .dim")).to_have_text("1 job")
+    assert show.served.get("/api/jobs?q=unknown+contact")["total"] == 1

@@ -46,7 +46,8 @@ function useRows(words, isAnswered) {
   if (listed.value?.words === "") unfiltered.current = jobs.value;
   if (isAnswered || jobs.value === null) return jobs.value;
   const atHand = new Map([...unfiltered.current, ...jobs.value].map((job) => [job.job, job]));
-  return [...atHand.values()].filter((job) => {
+  return [...atHand.values()].filter((row) => {
+    const job = asShown(row);
     const text = [job.job, job.name, job.state, job.command, job.reason, job.bad_loss].join(" ").toLowerCase();
     return words.toLowerCase().split(/\s+/).every((word) => text.includes(word));
   });

@@ -62,6 +62,9 @@ async function followOnlyJob() {
   if (value?.total === 1 && route.value.job === job && value.jobs[0].job !== job) location.replace(address(value.jobs[0].job));
 }
 
+/** What the filter sees of a row, and can change. */
+const searched = (row) => JSON.stringify([row.state, row.reason, row.bad_loss, row.no_contact?.nodes]);
+
 function receiveRow(row) {
   const list = jobs.value ?? [];
   const before = list.find(({ job }) => job === row.job);
@@ -71,7 +74,7 @@ function receiveRow(row) {
   for (const newerRows of pendingLoads) newerRows.set(row.job, row);
   if (before) jobs.value = list.map((one) => (one === before ? row : one));
   if (!showsList.value) return;
-  if (filter.value.trim() ? ["state", "reason", "bad_loss"].some((key) => before?.[key] !== row[key]) : isNew && skip.value) refilter();
+  if (filter.value.trim() ? !before || searched(before) !== searched(row) : isNew && skip.value) refilter();
   else if (!jobs.value) refilter(); // the first answer may lack this job
   else if (!before && !skip.value && !(row.submitted < list[0]?.submitted)) loadJobs(); // older ones are on other pages
 }

@@ -41,7 +41,7 @@ def summarize_page(groups: list[Group], skip: int, limit: int) -> list[JobSummar
 
 
 def _texts_of(job: JobRecord | EvictedJob) -> list[str]:
-    return [job.id, _name_of(job), _state_of(job), job.command, job.searchable_reason]
+    return [job.id, _name_of(job), job.command, job.searchable_reason]
 
 
 def _name_of(job: JobRecord | EvictedJob) -> str:

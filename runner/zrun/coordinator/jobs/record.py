@@ -40,6 +40,7 @@ from zrun.decisions.job.state import Job
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.views.job_list import format_command, searchable_reason, secrets_of
 from zrun.decisions.views.losses import bad_losses_view
+from zrun.decisions.views.no_contact import show_no_contact
 from zrun.decisions.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.wire.beats import Beat
@@ -169,8 +170,10 @@ class JobRecord:
 
     @property
     def searchable_reason(self) -> str:
-        row = self.summary()
-        return searchable_reason(self.redactor.text(row["reason"]), row.get("bad_loss"), self.guessed_secrets)
+        """The state and the reason as the list shows them, which differ from the journal's if no node reports."""
+        row = show_no_contact(self.summary())
+        text = self.redactor.text(f"{row['state']} {row['reason']}")
+        return searchable_reason(text, row.get("bad_loss"), self.guessed_secrets)
 
     @property
     def redacted_spec(self) -> JobSpec:
