@@ -1,5 +1,9 @@
 """The runs of a standing cluster open in `zrun dashboard` without its coordinator."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
 import pytest
 from fastapi.testclient import TestClient
 from tests.coordinator.conftest import eventually
@@ -12,6 +16,7 @@ from zrun.cli.dashboard import server
 from zrun.cli.dashboard.catalog import RunCatalog
 from zrun.cli.main import main
 from zrun.client import registry
+from zrun.client.lookup import Target
 from zrun.client.stored import read_state, read_verdict
 from zrun.coordinator.archive import ArchivedRun
 from zrun.core.lenient_json import read_json
@@ -75,3 +80,21 @@ def test_the_runs_of_each_release_open(archive):
             registry.register(folder.job, "golden", folder.root)
             state = catalog.page(catalog.find(folder.job))["now"]["state"]
             assert state == ("UNKNOWN" if read_verdict(folder)["state"] in {"RUNNING", "PENDING"} else verdict["state"])
+
+
+def test_a_run_that_two_requests_want_at_once_is_opened_once(tmp_path, monkeypatch):
+    folder = RunFolder(tmp_path)
+    folder.journal.touch()
+    monkeypatch.setattr(Target, "has_final_state", lambda _: True)
+    both_inside = threading.Barrier(2)
+
+    def open_slowly(*_):
+        with suppress(threading.BrokenBarrierError):
+            both_inside.wait(timeout=0.5)
+        return object()
+
+    monkeypatch.setattr("zrun.cli.dashboard.catalog.ArchivedRun", open_slowly)
+    catalog = RunCatalog(None, make_log([]))
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(lambda _: catalog.query(Target("a-000000", "a", folder), "/page", {}), range(2))
+    assert first is second

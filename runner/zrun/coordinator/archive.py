@@ -62,8 +62,9 @@ class ArchivedRun:
         self._feed = DashboardFeed(cluster)
         self.app = FastAPI(openapi_url=None, redirect_slashes=False)
         errors.install(self.app)
-        self.app.include_router(job_queries_router(cluster))
-        self.app.include_router(dashboard_data_router(cluster, ChangeFeed()))
+        # `include_router` would build each route again at the first request, while another thread may open a run.
+        for router in (job_queries_router(cluster), dashboard_data_router(cluster, ChangeFeed())):
+            self.app.router.routes.extend(router.routes)
 
     def dashboard_state(self) -> DashboardState:
         """Return the dashboard's data: the job's history as "story", and its last known status as "now"."""

@@ -1,5 +1,6 @@
 """The runs that `zrun dashboard` serves, each read from its coordinator or else from its directory."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -51,6 +52,8 @@ class RunCatalog:
         self._silent_until: dict[str, float] = {}
         # `_version` is only a part of the cache's key, so that a run whose files have changed is opened again.
         self._open_archive = lru_cache(_CACHED_RUNS)(lambda job, folder, _version: ArchivedRun(job, folder, log))
+        # FastAPI changes the process's warning filters while it builds a route, which two threads must not do at once.
+        self._opening = threading.Lock()
 
     def find(self, job: str) -> Target:
         """Resolve an id, a unique prefix or a name. Raises NotFoundError or UsageError."""
@@ -98,7 +101,8 @@ class RunCatalog:
             raise UnreachableError(
                 f"{target.job} has no journal in its run directory", f"see `zrun describe {target.job}`"
             )
-        return self._open_archive(target.job, target.folder, _journal_version(target.folder))
+        with self._opening:
+            return self._open_archive(target.job, target.folder, _journal_version(target.folder))
 
     def page(self, target: Target) -> dict[str, Any]:
         """Return the dashboard's data for a run.
