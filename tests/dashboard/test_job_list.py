@@ -84,3 +84,19 @@ def test_the_filter_finds_a_reason_also_without_the_coordinator(empty, open_page
     expect(page.get_by_text("No loaded job matches the filter.")).to_be_visible()
     field.fill("")
     expect(page.locator(IDS)).to_have_text(jobs[::-1])
+
+
+def test_a_deleted_run_leaves_the_open_list_and_its_open_page(empty, open_page):
+    kept, deleted = queue(empty, "sweep", range(2))
+    empty.served.post(f"/api/jobs/{deleted}/stop")
+    listing = open_page(empty, "#/")
+    page = open_page(empty, f"#/{deleted}", beside=listing)
+    expect(page.locator(".actions")).to_contain_text("zrun resume")
+    expect(listing.locator(IDS)).to_have_text([deleted, kept])
+    for tab in (listing, page):
+        expect(tab.locator(".link")).to_have_text("live")
+
+    empty.served.post(f"/api/jobs/{deleted}/forget", {"unless_stored": False})
+    expect(listing.locator(IDS)).to_have_text([kept])
+    expect(listing.locator(".jobs header .dim")).to_have_text("1 job")
+    expect(page.get_by_role("heading", level=1)).to_contain_text(f"no job '{deleted}'")

@@ -30,7 +30,7 @@ export function noteEnd(job, attempt) {
 const jobOf = (path) => decodeURIComponent(/^\/api\/jobs\/([^/?]+)/.exec(path)?.[1] ?? "");
 
 /**
- * GET. Returns { value } or { error, hint }. `old` marks a cached value, `away` an unreachable coordinator.
+ * GET. Returns { value } or { error, hint }. `old` marks a cached value, `away` an unreachable coordinator, `missing` a 404.
  * `superseded` is for a response that the caller updates from elsewhere, so that a cached copy would be older than
  * what the page has shown. Its copy is used only if it was loaded after its job's end.
  */
@@ -75,7 +75,7 @@ function parse(response, text) {
   try {
     value = JSON.parse(text);
   } catch { /* a proxy's error page */ }
-  return response.ok ? { value } : { error: value?.error ?? `The coordinator answered ${response.status}.`, hint: value?.hint ?? "" };
+  return response.ok ? { value } : { error: value?.error ?? `The coordinator answered ${response.status}.`, hint: value?.hint ?? "", missing: response.status === 404 };
 }
 
 /** Call each second while the server is silent. A frozen one never answers, and a browser has only six connections. */

@@ -20,7 +20,7 @@ let alone = false;
 let source = null;
 let openQuery = null;
 
-/** `callback(event, data)`: story, now, line; and "unwatched" at each beat if the stream has no room for this tab's job. */
+/** `callback(event, data)`: story, now, line, gone; and "unwatched" at each beat if the stream has no room for this tab's job. */
 export function connect(callback) {
   onEvent = callback;
   if (!shared) {
@@ -82,7 +82,7 @@ function open(jobs) {
     broadcast({ event: "error" });
     if (source?.readyState === EventSource.CLOSED) setTimeout(reconnect, RECONNECT_MS, wanted);
   };
-  for (const event of ["story", "now", "line"]) source.addEventListener(event, ({ data }) => broadcast({ event, data }));
+  for (const event of ["story", "now", "line", "gone"]) source.addEventListener(event, ({ data }) => broadcast({ event, data }));
   source.addEventListener("beat", () => broadcast({ event: "beat", data: wanted }));
 }
 
@@ -109,5 +109,5 @@ function receive({ event, data }) {
   if (event === "open") return;
   if (event === "beat") {
     if (watchedJob && !data.includes(watchedJob)) onEvent("unwatched");
-  } else if (event === "line" || data.startsWith(`{"job":${JSON.stringify(watchedJob)},`)) onEvent(event, JSON.parse(data));
+  } else if (event === "line" || event === "gone" || data.startsWith(`{"job":${JSON.stringify(watchedJob)},`)) onEvent(event, JSON.parse(data));
 }

@@ -38,11 +38,14 @@ export async function loadJob(id) {
   const before = { story: jobHistory.peek(), now: now.peek() };
   const response = await get(jobPath(id, "/page"), { superseded: true });
   if (route.value.job !== id) return;
-  const { value, error, away, old } = response;
+  const { value, error, away, old, missing } = response;
   if (old && now.value) return;
   if (away && !now.value && kept.has(id)) show(kept.get(id));
   if (error) {
-    if (!now.value) loadError.value = response;
+    batch(() => {
+      if (missing) show({}); // the run was deleted
+      if (!now.value) loadError.value = response;
+    });
     return;
   }
   if (value.job !== id) { // the URL had a name or an id prefix

@@ -47,7 +47,7 @@ export async function loadJobs() {
 
 let filterTimer = null;
 
-/** Only the server knows whether a job that has changed still matches, and how a new job shifts a later page. */
+/** Only the server knows whether a job that has changed still matches, and how a new or deleted job shifts a page. */
 function refilter() {
   filterTimer ??= setTimeout(() => {
     filterTimer = null;
@@ -79,8 +79,16 @@ function receiveRow(row) {
   else if (!before && !skip.value && !(row.submitted < list[0]?.submitted)) loadJobs(); // older ones are on other pages
 }
 
+function dropJob(id) {
+  dropKeptPages();
+  jobs.value &&= jobs.value.filter(({ job }) => job !== id);
+  if (route.value.job === id) loadJob(id);
+  else if (showsList.value) refilter();
+}
+
 function receive(event, data) {
   if (event === "line") receiveRow(data);
+  else if (event === "gone") dropJob(data.job);
   else if (event === "unwatched") loadJob(route.value.job);
   else if (data.job === route.value.job) receiveDetails(event, data);
 }

@@ -4,6 +4,7 @@
 import shlex
 import time
 from collections.abc import Callable
+from contextlib import aclosing
 from typing import Annotated, Final, cast
 
 from fastapi import APIRouter, Query, Request
@@ -39,6 +40,21 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     router = APIRouter(tags=["dashboard"], route_class=DocumentedRoute)
     feed = DashboardFeed(cluster)
     cluster.on_forgotten.append(feed.forget)
+
+    async def events_and_deletions(watched: set[str], allowed: Callable[[], bool]) -> Events:
+        """Yield `events`, and tell of each job that is deleted meanwhile. The beat limits the delay."""
+        forgotten: list[str] = []
+        cluster.on_forgotten.append(forgotten.append)
+        try:
+            async with aclosing(events(watched, allowed)) as updates:
+                async for update in updates:
+                    yield update
+                    while forgotten:
+                        name = forgotten.pop()
+                        if name not in cluster.jobs and name not in cluster.evicted.by_id:
+                            yield event("gone", to_json({"job": name}))
+        finally:
+            cluster.on_forgotten.remove(forgotten.append)
 
     async def events(watched: set[str], allowed: Callable[[], bool]) -> Events:
         """Yield the details of the `watched` jobs, the summary of each job that changes, and a regular beat.
@@ -91,11 +107,12 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
         """Stream dashboard updates, at most twice a second.
 
         Requested jobs get `story` (JobHistory) and `now` (LiveUpdate) events, starting with their current state. All
-        jobs get `line` (JobSummary) events when they change. An empty `beat` event comes every few seconds.
+        jobs get `line` (JobSummary) events when they change, and `gone` with their `job` when they are deleted. An
+        empty `beat` event comes every few seconds.
         """
         for name in job or ():
             cluster.find(name)  # restores an evicted job
-        return EventStream(events(set(job or ()), request.scope[STILL_AUTHORIZED]))
+        return EventStream(events_and_deletions(set(job or ()), request.scope[STILL_AUTHORIZED]))
 
     requested_job = job_finder(cluster)
 
