@@ -165,3 +165,6 @@ def test_a_viewer_gets_no_buttons(show, browser):
         assert answer.value.json() == {"scope": "viewer"}
         expect(page.locator(".rank-table")).to_be_visible()
         expect(page.locator(".actions")).to_have_text(f"zrun status {show.job}Copy")
+        page.get_by_role("link", name="Stacks").click()
+        expect(page.locator(".stacks")).to_contain_text("No stacks captured yet")
+        expect(page.locator(".stacks button")).to_have_count(0)
