@@ -129,7 +129,7 @@ def test_a_restart_ends_a_hang_in_which_a_save_is_lost(show, open_page, monkeypa
         1: {**STILL, "flags": STALLED, "coll_op": "all_reduce", "collectives_entered": 218},
     }
     expect(page.locator(".cause")).to_contain_text("Suspected; no action taken yet")
-    expect(page.locator(".stall")).to_contain_text("Unless it goes on, zrun restarts the job at")
+    expect(page.locator(".stall")).to_contain_text(re.compile(r"zrun restarts the job at .* \d\d:\d\d:\d\d\."))
     expect(page.locator(".head code", has_text="zrun restart")).to_be_visible()
     expect(page.locator("main")).not_to_contain_text("`")
 
@@ -137,7 +137,9 @@ def test_a_restart_ends_a_hang_in_which_a_save_is_lost(show, open_page, monkeypa
     save = confirm(page)
     expect(save).to_contain_text("the job is stalled, and saves only if it goes on")
 
-    other = open_page(show, f"#/{show.job}")
+    other = open_page(show, "#/")
+    expect(other.locator(".why code", has_text="zrun restart")).to_be_attached()
+    other.get_by_role("link", name="gpt2").click()
     expect(ask(other, "Restart")).to_contain_text(re.compile("end without a save.*the job will resume from zrun's"))
     trained_s = show.now()["spent"]["train"]
     expect(confirm(other)).to_contain_text("attempt 2 has started from step 20,049")

@@ -16,7 +16,7 @@ import { prose } from "./prose.js";
 import { Settings } from "./settings.js";
 import { Stacks } from "./stacks.js";
 import { now, over, route, jobHistory, loadError } from "./store.js";
-import { withoutHeadline, number, plain, share, span } from "./format.js";
+import { withoutHeadline, moment, number, plain, share, span } from "./format.js";
 
 const TABS = [["", "Overview"], ["charts", "Charts"], ["log", "Log"], ["stacks", "Stacks"], ["nodes", "Nodes"], ["settings", "Settings"]];
 const VIEWS = { charts: Explorer, settings: Settings, log: LogView, stacks: Stacks, nodes: Nodes, incidents: IncidentPage };
@@ -52,7 +52,7 @@ export function JobPage() {
 function Stall({ stall }) {
   if (!stall) return null;
   const deadline = stall.ends_at
-    ? `Unless it goes on, zrun ${stall.restarts ? "restarts the job" : "ends the attempt"} at ${new Date(stall.ends_at).toLocaleString()}.`
+    ? `Unless it goes on, zrun ${stall.restarts ? "restarts the job" : "ends the attempt"} at ${moment(stall.ends_at)}.`
     : `zrun will not end the attempt: ${stall.why_not_ended}.`;
   return html`<p class="stall">Stall: ${stall.incident ? `no progress for ${span(stall.stalled_s)}` : prose(stall.text)}. ${prose(deadline)}${stall.hint && prose(` Next, ${stall.hint}.`)}</p>`;
 }

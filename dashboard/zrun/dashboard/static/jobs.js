@@ -4,6 +4,7 @@ import { setParameters } from "./address.js";
 import { asShown } from "./freshness.js";
 import { html, useEffect, useRef } from "./html.js";
 import { State } from "./marks.js";
+import { prose } from "./prose.js";
 import { address, filter, jobs, listed, listError, listIsPolled, loadJobs, MAX_FILTER_LENGTH, PAGE, total } from "./store.js";
 import { ago, count, number, plain, size, span } from "./format.js";
 
@@ -75,7 +76,7 @@ function Row({ job, command, measured }) {
     <th scope="row"><a href=${address(job.job)}>${job.name}</a><small>${job.job}</small>
       ${job.command && html`<code class="command" title=${plain(job.command)}>${command}</code>`}</th>
     <td><${State} state=${job.state} /></td>
-    <td class="why" title=${plain(job.reason)}><p>${plain(job.reason)}</p>${job.no_progress_s > 0 && html`<p class="bad">no progress for ${span(job.no_progress_s)}</p>`}${job.bad_loss && html`<p class="bad">${plain(job.bad_loss)}</p>`}</td>
+    <td class="why" title=${plain(job.reason)}><p>${prose(job.reason)}</p>${job.no_progress_s > 0 && html`<p class="bad">no progress for ${span(job.no_progress_s)}</p>`}${job.bad_loss && html`<p class="bad">${plain(job.bad_loss)}</p>`}</td>
     <td class="done"><small>${job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? `step ${number(job.step)}` : "–"}</small>
       ${part !== null && html`<progress max="1" value=${part} aria-label=${`${job.name}: steps done`}></progress>`}</td>
     <td class=${`num wide${typeof job.loss?.value === "string" ? " bad" : ""}`} title=${job.loss && `${job.loss.name} at step ${number(job.loss.step)}${job.loss.rank === undefined ? "" : `, from rank ${job.loss.rank}`}`}>${number(job.loss?.value)}</td>

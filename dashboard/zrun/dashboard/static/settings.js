@@ -3,6 +3,7 @@
 import { Line } from "./actions.js";
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
+import { prose } from "./prose.js";
 import { now } from "./store.js";
 import { plain } from "./format.js";
 
@@ -11,7 +12,7 @@ export function Settings() {
   const [response, setResponse] = useState(null);
   useEffect(() => { get(jobPath(job, "/settings")).then(setResponse); }, [job, attempt]); // a resume may change them
   if (!response) return html`<section class="card ghost tall" aria-busy="true"></section>`;
-  if (response.error) return html`<p class="card error" role="alert">${response.error} ${response.hint}</p>`;
+  if (response.error) return html`<p class="card error" role="alert">${response.error} ${prose(response.hint)}</p>`;
   const { command, workdir, run_dir: runDir, job_file: jobFile } = response.value;
   return html`<section class="card settings"><h2>Command</h2><${Line} text=${command} />
       <dl class="facts"><div><dt>working directory</dt><dd>${plain(workdir)}</dd></div><div><dt>run directory</dt><dd>${plain(runDir)}</dd></div></dl></section>

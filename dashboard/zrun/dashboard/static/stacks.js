@@ -2,6 +2,7 @@
 
 import { get, jobPath, post } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
+import { prose } from "./prose.js";
 import { mayControl } from "./session.js";
 import { now, over, route } from "./store.js";
 import { count, moment, plain, ranks } from "./format.js";
@@ -34,7 +35,7 @@ export function Stacks() {
   return html`<section class="card stacks"><header><h2>Stacks</h2>${found?.value?.taken && html`<span class="dim">${takenAt(found.value.taken)}</span>`}
       ${!over.value && !now.value.read_only && mayControl.value && html`<button type="button" class="go" disabled=${busy} onClick=${take}>${busy ? "Capturing…" : "Capture stacks"}</button>`}</header>
     ${!found && html`<p class="ghost tall" aria-busy="true"></p>`}
-    ${found?.error && html`<p class="error" role="alert">${found.error} ${found.hint}</p>`}
+    ${found?.error && html`<p class="error" role="alert">${found.error} ${prose(found.hint)}</p>`}
     ${found?.value && !found.value.taken && html`<p class="dim">${over.value ? "No stacks were captured. For a hang, see its incident." : "No stacks captured yet. Capturing takes a few milliseconds."}</p>`}
     ${found?.value?.taken && html`<${Groups} groups=${found.value.groups} />`}</section>`;
 }
