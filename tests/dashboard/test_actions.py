@@ -99,6 +99,7 @@ def test_a_loop_that_zrun_cannot_save_is_promised_no_save(show, open_page, monke
     dialog.get_by_role("button", name="Cancel").click()
     expect(ask(page, "Restart")).to_contain_text("the job will start over from step 1")
     expect(confirm(page)).to_contain_text("attempt 2 has started over from step 1")
+    expect(page.locator(".attempts .origin").first).to_contain_text("the beginning")
     expect(ask(page, "Stop")).to_contain_text("a later launch would start over from step 1")
     dialog.get_by_label("Immediately").check()
     expect(dialog).to_contain_text(re.compile("killed at once.*start over from step 1.*--now"))

@@ -28,18 +28,26 @@ export function describeOrigin(one) {
     : parts(false).length ? `, with different ${parts(false).join(" and ")}`
     : parts(true).length === 3 ? ", verified" : parts(true).length ? `, only ${parts(true).join(" and ")} verified` : "";
   return one.started_over ? "the beginning, without its checkpoint" : one.resumed_from ? `step ${number(one.resumed_from.step)}, ${one.resumed_from.tier}${checked}`
-    : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning" : one.attempt > 1 ? "unknown" : "–";
+    : one.resumed_step ? `step ${number(one.resumed_step)}` : one.resumed_step === 0 ? "the beginning"
+      : one.lost_work ? "the beginning, as far as zrun can see" : one.attempt > 1 ? "unknown" : "–";
+}
+
+/** The steps that an attempt has completed itself. `live` is newer than the history. */
+export function describeSteps(one, live) {
+  if (one.watched === false) return "not watched";
+  if (one.end_unseen && one.first_step) return `from ${number(one.first_step)}`;
+  const last = Math.max(one.completed_step ?? one.last_step ?? 0, live);
+  if (last < (one.first_step || (one.resumed_from?.step ?? 0) + 1)) return "–";
+  return one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
 }
 
 function Row({ one, open, toggle }) {
   const { job, now_s: time } = now.value;
   const incident = one.cause?.replace("incident ", "");
   const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;
-  const last = Math.max(one.completed_step ?? one.last_step ?? 0, running ? now.value.step - 1 : 0);
-  const steps = one.watched === false ? "not watched" : one.end_unseen && one.first_step ? `from ${number(one.first_step)}` : !last || last < one.first_step ? "–" : one.first_step ? `${number(one.first_step)}–${number(last)}` : `to ${number(last)}`;
   return html`<tr><th scope="row">${one.attempt}</th>
     <td>${OUTCOMES[one.outcome] ?? (over.value ? "interrupted" : "running")}${incident && html` · <a href=${address(job, "incidents", incident)}>incident ${incident}</a>`}</td>
-    <td class="num">${steps}</td><td class="wide">${describeOrigin(one)}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>
+    <td class="num">${describeSteps(one, running ? now.value.step - 1 : 0)}</td><td class="wide origin">${describeOrigin(one)}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>
     <td class="num">${span((one.ended_at_s ?? now.value.ended_at_s ?? time) - one.ordered_at_s)}</td>
     <td>${one.outcome && html`<button type="button" class="plain" aria-expanded=${open} aria-label=${`How the ranks of attempt ${one.attempt} ended`} onClick=${toggle}>ranks</button>`}</td></tr>
     ${open && html`<tr class="inner"><td colspan="7"><${Ends} job=${job} attempt=${one.attempt} /></td></tr>`}`;
