@@ -190,3 +190,10 @@ def test_a_chart_is_enlarged_compared_and_zoomed(site, open_page, picture):
     curve = "async (given) => (await import('/assets/curves.js')).curve(...given)"
     assert page.evaluate(curve, [rollback, "loss", True]) == [[10, 15], [4, 3.5]]
     assert page.evaluate(curve, [rollback, "loss", False]) == [[0, 1, 2, 3, 4], [4, 3, 99, None, 3.5]]
+
+
+def test_the_address_of_the_nodes_says_that_stored_runs_have_none(site, open_page):
+    page = open_page(site, "#/-/nodes")
+    page.reload()
+    expect(page.get_by_role("heading", level=1)).to_have_text("This dashboard shows stored runs")
+    expect(page.locator(".link")).to_have_text("read-only")

@@ -102,8 +102,15 @@ function catchUp() {
   } else if (showsList.value) loadJobs();
 }
 
+/** The list and a job's page learn from their own data whether the server is read-only. */
+async function askIfReadOnly() {
+  const { value } = await get("/api/jobs?limit=1", { superseded: true });
+  if (value) listIsPolled.value = Boolean(value.read_only);
+}
+
 export function start() {
   connect(receive);
+  effect(() => { if (!route.value.job && !showsList.value) askIfReadOnly(); });
   document.addEventListener("visibilitychange", () => {
     if (document.hidden) return;
     if (route.value.job) loadSeries(route.value.job);
