@@ -102,6 +102,7 @@ def test_a_finished_jobs_status_survives_a_restart(serve: Any, agent: Any, kit: 
         )
         assert [rank["state"] for rank in status["nodes"][0]["ranks"]] == ["finished", "finished"]
         assert [c["step"] for c in status["checkpoints"]] == [6, 9], "pruned ones are not listed"
+        assert served.get("/api/jobs/toy/page")["now"]["total_steps"] == 9
         verdict = kit.eventually(lambda: _settled(folder))
         assert [rank["step"] for rank in verdict["nodes"][0]["ranks"]] == [9, 9]
         assert verdict.keys() >= {"attempt", "total_steps", "step_s", "goodput", "exit_code", "checkpoints", "restarts"}

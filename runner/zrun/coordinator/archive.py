@@ -70,9 +70,7 @@ class ArchivedRun:
         """Return the dashboard's data: the job's history as "story", and its last known status as "now"."""
         record = self._record
         status = self._feed.now(record)
-        # These two fields would need a live job. The summary has the total, and an archived run waits for no secrets.
-        status["total_steps"] = record.views.summary()["total_steps"]
-        status["secrets_missing"] = []
+        status["secrets_missing"] = []  # an archived run waits for none
 
         # Steps are journaled only now and then. If the run was cut off before its end, the charts' newest "point" may
         # therefore have a later step than the journal.

@@ -58,6 +58,8 @@ class DashboardFeed:
             if job.watchdog_state.timeout_conflict_warning and not job.state.has_ended
             else []
         )
+        if job.state.has_ended:  # after the coordinator's restart, only the stored verdict has the total
+            view["total_steps"] = job.views.summary()["total_steps"]
         return {
             **view,
             "stragglers": [straggler.to_dict() for straggler in stragglers],
