@@ -110,6 +110,22 @@ def test_a_plain_loop_gets_one_warning_unless_it_has_a_zrun_of_its_own(folder):
     assert "at step 200" in output
 
 
+def test_the_check_for_a_plain_loop_is_not_compiled_with_its_step(folder):
+    folder.write(
+        "loop.py",
+        "import torch\n"
+        "optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])\n"
+        "torch.compile(lambda: optimizer.step(), backend='eager')()\n"
+        "codes = filter(None, (code() for code in torch._dynamo.convert_frame.input_codes.seen))\n"
+        "print(*(code.co_filename for code in codes), file=open('compiled', 'w'), flush=True)",
+    )
+    folder.write("run.sh", "python loop.py")
+    assert "is training, but" in folder.ends("bash", "run.sh")
+    compiled = (folder.folder / "compiled").read_text()
+    assert "optim/sgd.py" in compiled
+    assert "hooks/optimizer_steps.py" not in compiled
+
+
 def test_a_plain_loop_below_a_refused_form_of_uv_is_told_the_reason(folder):
     folder.write("loop.py", PLAIN)
     folder.write("uv", '#!/bin/sh\nshift 3\nexec python "$@"\n')

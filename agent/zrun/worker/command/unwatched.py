@@ -11,7 +11,7 @@ from typing import Final
 
 from zrun.core.command.processes import has_loaded_torch
 from zrun.core.guard import Guard
-from zrun.core.hooks import patches
+from zrun.core.hooks import dynamo, patches
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import AFTER_STEP, FEATURES
 from zrun.core.host import procfs
@@ -26,6 +26,8 @@ _guard: Final = Guard("the check for unwatched training", partial(patches.warn_o
 def watch() -> None:
     """Listen for the first step, once the program has imported torch's optimizers."""
     when_imported(FEATURES[_FEATURE].modules[0], _guard.wrap(_install))
+    # This runs in the middle of torch's import, which is too early to hide the hook from the compiler.
+    when_imported("torch._dynamo", _guard.wrap(lambda _: dynamo.connect()))
 
 
 def _install(module: ModuleType) -> None:
