@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from playwright.sync_api import expect
 from tests.coordinator.conftest import eventually
-from tests.dashboard.stage import Show, raised, write_log
+from tests.dashboard.stage import Show, raised, spec_of, submit, write_log
 
 JOB = "gpt2-7f3a91"
 expect.set_options(timeout=60_000)
@@ -128,6 +128,31 @@ def test_a_job_that_ends_while_the_list_is_open_does_not_come_back_as_running(sh
     show.served.kill()
     page.go_back()
     expect(page.locator("main")).to_contain_text(re.compile(f"The job has ended.*zrun dashboard {JOB}"))
+
+
+@pytest.mark.parametrize("path", ["#/", f"#/{JOB}"])
+def test_the_list_promises_no_reconnection_after_the_only_job_has_ended(show, open_page, path):
+    page = open_page(show, path)
+    expect(page.locator(".link")).to_have_text("live")
+    expect(page.locator(".state").first).to_have_text("RUNNING")
+    stop(show)
+    expect(page.locator(".state").first).to_have_text("STOPPED")
+    show.served.kill()
+    page.get_by_role("link", name="zrun, all jobs").click()
+    expect(page.get_by_role("navigation", name="Breadcrumb")).to_have_count(0)
+    expect(page.locator(".band")).to_contain_text(re.compile(f"This is the final state.*zrun dashboard {JOB} opens"))
+    expect(page.locator(".link")).to_have_text("ended")
+
+
+def test_the_list_waits_for_a_coordinator_that_has_another_job(show, open_page):
+    submit(show.served, spec_of("queued", nodes=2), show.runs / "queued-000001")
+    page = open_page(show, "#/")
+    expect(page.locator("tbody tr")).to_have_count(2)
+    stop(show)
+    expect(row(page, "STOPPED")).to_be_visible()
+    show.served.kill()
+    expect(page.locator(".band")).to_contain_text("reconnects automatically")
+    expect(page.locator(".link")).to_have_text("not connected")
 
 
 def test_a_frozen_coordinator_is_not_live_in_any_tab(show, open_page, tmp_path):

@@ -3,13 +3,19 @@
 import { outdated } from "./api.js";
 import { html } from "./html.js";
 import { lastHeard, link, tick } from "./link.js";
-import { FINAL, listIsPolled, now, over, route } from "./store.js";
+import { FINAL, listIsPolled, now, onlyJob, over, route } from "./store.js";
 import { clock, span } from "./format.js";
 
 const LINKS = { connecting: "connecting", live: "live", lost: "not connected" };
 
 const isReadOnly = () => listIsPolled.value || now.value?.read_only;
 const withAge = (at) => `${clock(at)} (${span(Math.max(1, (tick.value - at) / 1000))} ago)`;
+
+/** The job whose end explains a lost connection: the page's own, or else the only one, as with a launch's coordinator. */
+function endedJob() {
+  if (route.value.job) return over.value && route.value.job;
+  return !isReadOnly() && FINAL.has(onlyJob.value?.state) && onlyJob.value.job;
+}
 
 /** A job's row or live data for display. Without contact, an unfinished job is UNKNOWN, as in `zrun status`. */
 export function asShown(job) {
@@ -24,7 +30,7 @@ export function asShown(job) {
 }
 
 export function LinkState() {
-  const hasEnded = link.value === "lost" && over.value;
+  const hasEnded = link.value === "lost" && endedJob();
   const text = hasEnded ? "ended" : link.value === "live" && isReadOnly() ? "read-only" : LINKS[link.value];
   return html`<span class=${`link ${hasEnded ? "ended" : link.value}`} role="status">${text}</span>`;
 }
@@ -34,8 +40,8 @@ export function ConnectionBanner() {
   const loadedAt = Math.min(...outdated.value.values());
   const olderPart = loadedAt < Infinity && ` Part of this page dates from ${withAge(loadedAt)}, and could not be refreshed.`;
   if (link.value !== "lost") return olderPart && html`<p class="band warn">${olderPart}</p>`;
-  if (over.value && !isReadOnly()) {
-    return html`<p class=${`band ${olderPart ? "warn" : "calm"}`}>This is the final state, as of ${clock(lastHeard())}. The coordinator no longer responds; <code>zrun dashboard ${job}</code> opens the job again.${olderPart}</p>`;
+  if (endedJob() && !isReadOnly()) {
+    return html`<p class=${`band ${olderPart ? "warn" : "calm"}`}>This is the final state, as of ${clock(lastHeard())}. The coordinator no longer responds; <code>zrun dashboard ${endedJob()}</code> opens the job again.${olderPart}</p>`;
   }
   const advice = isReadOnly() ? html`Check that <code>zrun dashboard</code> is still running.`
     : html`Training does not depend on the coordinator; the dashboard reconnects automatically. <code>${job ? `zrun status ${job}` : "zrun ls"}</code> may know more.`;

@@ -18,12 +18,19 @@ export const listIsPolled = signal(false);
 export const total = signal(0);
 export const listed = signal(null); // the `words` and `skip` to which `jobs` is the answer
 export const listError = signal(null);
+export const onlyJob = signal(undefined); // the newest { job, state } while the server has named one job, null once it has named another
 export const filter = computed(() => parameter("q").slice(0, MAX_FILTER_LENGTH));
 export const skip = computed(() => PAGE * (/^[1-9]\d{0,3}$/.test(parameter("page")) ? parameter("page") - 1 : 0)); // newer jobs than those wanted
 const showsList = computed(() => !route.value.job && !route.value.part);
 const knownJobs = new Set();
 const pendingLoads = new Set(); // for each, the rows that the stream has sent meanwhile
 let listedAt;
+
+function noteOnlyJob({ job, state }) {
+  const before = onlyJob.peek();
+  if (before === undefined || before?.job === job) onlyJob.value = { job, state };
+  else onlyJob.value = null;
+}
 
 export async function loadJobs() {
   const [from, words] = [skip.peek(), filter.peek().trim()];
@@ -42,6 +49,7 @@ export async function loadJobs() {
   batch(() => {
     [jobs.value, total.value, listed.value] = [value.jobs.map((row) => newerRows.get(row.job) ?? row), value.total, { words, skip: from }];
     listIsPolled.value = Boolean(value.read_only);
+    jobs.value.forEach(noteOnlyJob);
   });
 }
 
@@ -80,6 +88,7 @@ function receiveRow(row) {
 }
 
 function dropJob(id) {
+  onlyJob.value = null;
   dropKeptPages();
   jobs.value &&= jobs.value.filter(({ job }) => job !== id);
   if (route.value.job === id) loadJob(id);
@@ -87,6 +96,7 @@ function dropJob(id) {
 }
 
 function receive(event, data) {
+  if (event === "line" || event === "now") noteOnlyJob(data);
   if (event === "line") receiveRow(data);
   else if (event === "gone") dropJob(data.job);
   else if (event === "unwatched") loadJob(route.value.job);
