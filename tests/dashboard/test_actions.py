@@ -2,6 +2,7 @@
 
 import re
 from contextlib import closing
+from datetime import UTC, datetime
 
 import pytest
 from msgspec import structs
@@ -81,6 +82,21 @@ def test_a_save_reports_its_step_and_is_refused_while_the_job_starts(show, open_
 
     expect(ask(page, "Stop")).to_contain_text("It can be resumed from there.")
     expect(confirm(page)).to_contain_text("the job ended STOPPED")
+
+
+def test_a_result_keeps_the_time_of_its_request_through_a_later_failure(show, open_page):
+    page = open_page(show.begin(), f"#/{show.job}", locale="en-US", timezone_id="UTC")
+    page.clock.set_fixed_time(datetime(2020, 3, 4, 5, 6, 7, tzinfo=UTC))
+    ask(page, "Restart")
+    result = confirm(page)
+    dated = "Your request of Mar 4, 2020 05:06:07 · Restart: attempt 2 has started"
+    expect(result).to_contain_text(dated)
+    show.runs_again(2)
+
+    page.clock.set_fixed_time(datetime(2020, 3, 4, 5, 6, 9, tzinfo=UTC))
+    show.fault(stage.killed, 1)
+    expect(page.locator(".attempts tbody tr")).to_have_count(3)
+    expect(result).to_contain_text(dated)
 
 
 def test_a_loop_that_zrun_cannot_save_is_promised_no_save(show, open_page, monkeypatch):

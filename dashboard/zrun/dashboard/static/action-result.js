@@ -2,7 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { describeOrigin } from "./attempts.js";
-import { span } from "./format.js";
+import { moment, span } from "./format.js";
 import { html, useEffect, useRef, useState } from "./html.js";
 import { prose } from "./prose.js";
 import { jobHistory, now, over } from "./store.js";
@@ -30,10 +30,10 @@ export function usePolled(path, isFinal = () => false) {
   return answer;
 }
 
-/** `request` is { what, attempt, mark }: an accepted action, and the attempt and the save mark from just before it. */
+/** `request` is { what, at, attempt, mark }: an accepted action, its time, and the attempt and the save mark from just before it. */
 export function ActionResult({ request, dismiss }) {
   const View = { save: SaveResult, restart: RestartResult, stop: StopResult }[request.what];
-  return html`<p class="result" role="status" aria-label="Result"><span><${View} ...${request} /></span>
+  return html`<p class="result" role="status" aria-label="Result"><span>Your request of ${moment(request.at)} · <${View} ...${request} /></span>
     <button type="button" class="plain" onClick=${dismiss}>Dismiss</button></p>`;
 }
 
