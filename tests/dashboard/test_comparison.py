@@ -126,6 +126,26 @@ def test_the_second_runs_restarts_are_marked(runs, open_page):
     page.wait_for_function("() => drawn.has('↻') && drawn.has(1)")
 
 
+def test_a_restart_from_an_unknown_step_comes_after_the_last_completed_one(runs, open_page):
+    page = open_page(runs, f"#/{SHORT}/charts")
+
+    def restarts(*attempts, first=1):
+        """Return the restarts' texts for a run whose last sample was taken during step 89."""
+        series = {"columns": {"step": [1, 89], "at_s": [1, 9]}}
+        blank = {"first_step": None, "resumed_step": None, "completed_step": None, "end_unseen": False}
+        listed = [{**blank, "attempt": n, "ordered_at_s": 10 * (n - 1), **one} for n, one in enumerate(attempts, first)]
+        markers = page.evaluate(
+            "async (run) => (await import('/assets/runs.js')).markersOf(...run, 'columns', true)",
+            [series, {"incidents": [], "attempts": listed}],
+        )
+        return [marker["text"] for marker in markers]
+
+    assert restarts({"completed_step": 88}, {}, {}) == ["restart after step 88"] * 2
+    assert restarts({}, {}) == ["restart after step 0"]
+    assert restarts({"completed_step": 40, "end_unseen": True}, {}) == ["restart after step 89"]
+    assert restarts({}, first=500) == ["restart after step 89"]
+
+
 @pytest.mark.long
 def test_the_menu_reaches_a_run_behind_200_newer_ones(runs, open_page):
     for number in range(200):

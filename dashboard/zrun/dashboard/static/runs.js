@@ -87,11 +87,17 @@ export function markersOf(series, history, table, byStep) {
   const origin = columns.at_s[0] ?? history.submitted_at_s;
   // What has no step, such as a lost node, is placed at the last step sampled before it.
   const stepAt = (seconds) => series.columns.step[series.columns.at_s.findLastIndex((at) => at <= seconds)] ?? 0;
+  // A sample may be of a step that was not completed, so it serves only if an attempt's end is unknown or no longer listed.
+  const completedBefore = (attempt, seconds) => {
+    const last = history.attempts.findLast((one) => one.attempt < attempt && (one.completed_step || one.end_unseen));
+    const isUnknown = last ? last.end_unseen : history.attempts[0].attempt > 1;
+    return isUnknown ? stepAt(seconds) : last?.completed_step ?? 0;
+  };
   const marker = (id, step, seconds, what, incident) => ({ id, x: byStep ? step : seconds - origin, at: seconds, text: `${what} step ${number(step)}`, incident });
   return [
     ...history.incidents.map((incident) => marker(incident.id, incident.step ?? stepAt(incident.opened_at_s), incident.opened_at_s, `incident ${incident.id} at`, incident.id)),
     ...(history.bad_losses ?? []).map((loss) => marker(loss.value, loss.step, series.columns.at_s[badLossIndex(series.columns, loss)] ?? loss.at_s, `${loss.value} at`)),
-    ...history.attempts.filter(({ attempt }) => attempt > 1).map(({ resumed_step: resumed, first_step: first, ordered_at_s: seconds }) => (
-      first === null || typeof resumed !== "number" ? marker("↻", stepAt(seconds), seconds, "restart after") : marker("↻", resumed, seconds, "restart from"))),
+    ...history.attempts.filter(({ attempt }) => attempt > 1).map(({ attempt, resumed_step: resumed, first_step: first, ordered_at_s: seconds }) => (
+      first === null || typeof resumed !== "number" ? marker("↻", completedBefore(attempt, seconds), seconds, "restart after") : marker("↻", resumed, seconds, "restart from"))),
   ];
 }
