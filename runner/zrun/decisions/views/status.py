@@ -273,7 +273,10 @@ def reached_step(job: Job, reported: int) -> int:
 
 def _step(job: Job, rows: Sequence[RankRow]) -> int:
     """Return the step of the rank that is furthest behind, or the journaled step if no rank has reported one."""
-    return min(row.step for row in rows) if any(row.step for row in rows) else reached_step(job, 0)
+    # The last rows of a job that has ended may be in a step that failed or was cut off.
+    if job.has_ended or not any(row.step for row in rows):
+        return reached_step(job, 0)
+    return min(row.step for row in rows)
 
 
 def _completed_step(rows: Sequence[RankRow]) -> int:
