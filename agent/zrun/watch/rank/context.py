@@ -58,7 +58,7 @@ class RankContext:
     world_size: int
     attempt: int
     settings: RankSettings
-    started_at: float = field(default_factory=time.time)
+    started_at: float = field(default_factory=time.time, kw_only=True)
     """The Unix time at which this process became a rank. A standby has started, and imported zrun, long before."""
 
     # The ways to the agent
