@@ -248,3 +248,13 @@ def test_a_job_that_was_asked_to_end_does_not_move(sim, command):
     sim.tell(job, command)
     shut_down(sim, job)
     assert (job.state.has_ended, job.state.attempt) == (True, 1)
+
+
+def test_it_continues_on_its_own_node_if_the_notice_is_withdrawn(sim):
+    job = start(sim, save="")
+    sim.nodes["n1"].more = {"leaving_in_s": 60.0}
+    sim.passes(8.0)
+    assert sim.on(job) == []
+    sim.nodes["n1"].more = {}
+    sim.passes(8.0)
+    assert (sim.on(job), job.state.attempt) == (["n1"], 2)

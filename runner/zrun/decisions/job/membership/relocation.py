@@ -94,7 +94,9 @@ def hold_back_start(context: EventContext) -> bool:
     context.readiness = None
     for node in job.nodes.values():
         node.lacks = find_obstacle(job, node.name, node.boot)
-        if not node.lacks and _find_answer(job, node.name, node.boot) is None:
+        # The old agent is not asked again if it stays after all, as when its notice is withdrawn.
+        is_old_agent = (node.name, node.boot) == (job.relocation.node, job.relocation.boot)
+        if not node.lacks and not is_old_agent and _find_answer(job, node.name, node.boot) is None:
             node.lacks = "is looking for the job's files"
     return False
 
