@@ -30,7 +30,7 @@ export function connect(callback) {
   }
   channel.onmessage = ({ data }) => {
     if (data.event !== "look") receive(data);
-    else if (isLeader) lead({ anew: true }); // that tab may have missed events, and a new stream repeats them
+    else if (isLeader) lead({ reopen: true }); // that tab may have missed events, and a new stream repeats them
   };
   navigator.locks.request(LEADER_LOCK, () => {
     isLeader = true;
@@ -62,11 +62,11 @@ function review(reopen) {
   reopen();
 }
 
-async function lead({ anew = false } = {}) {
+async function lead({ reopen = false } = {}) {
   const { held } = await navigator.locks.query();
   const seen = held.filter((lock) => lock.name.startsWith(WATCH_LOCK)).map((lock) => lock.name.slice(WATCH_LOCK.length));
   alone = seen.length === 1; // each tab holds one
-  if (anew) close();
+  if (reopen) close();
   open(seen);
 }
 

@@ -128,7 +128,7 @@ export function start() {
   });
   recoveries.subscribe((count) => count && catchUp());
   const view = computed(() => `${address(route.value.job, route.value.part, route.value.rest)} ${recoveries.value}`);
-  view.subscribe(() => { outdated.value = new Map(); }); // each view loads its data anew
+  view.subscribe(() => { outdated.value = new Map(); }); // each view loads its data again
   let seen = null;
   effect(() => {
     const { job } = route.value;

@@ -12,7 +12,7 @@ from zrun.core.host.private_files import make_folder
 
 
 class Logouts:
-    """Without a `folder`, it remembers only for as long as the process lives. `warn` is told why one was not stored."""
+    """Without a `folder`, it remembers only while the process lives. `warn` gets the reason for a failed write."""
 
     def __init__(self, folder: Path | None = None, warn: Callable[[str], object] = lambda _why: None) -> None:
         self._warn = warn
