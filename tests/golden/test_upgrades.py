@@ -13,14 +13,15 @@ from tests.support.golden.releases import GOLDEN, ROUNDING
 from zrun.client import registry
 
 pytestmark = pytest.mark.long
+RELEASES = sorted(archive.parent.name for archive in GOLDEN.glob("*/upgrade-killed.tar.xz"))
 
 
-@pytest.fixture
-def resume(make_job, monkeypatch):  # noqa: F811
+@pytest.fixture(params=RELEASES)
+def resume(request, make_job, monkeypatch):  # noqa: F811
     def resume(name, *, keeps_verdict=True):
         """Return the job once it has succeeded, and its verdict from before."""
         job = make_job("unused.py")
-        runs.unpack(GOLDEN / "0.10.0" / f"upgrade-{name}.tar.xz", job.folder)
+        runs.unpack(GOLDEN / request.param / f"upgrade-{name}.tar.xz", job.folder)
         before = job.verdict
         monkeypatch.setenv("XDG_STATE_HOME", job.env["XDG_STATE_HOME"])
         registry.register(before["job"], "golden", job.run_dir)

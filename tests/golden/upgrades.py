@@ -1,7 +1,7 @@
 """Archives of the runs that an upgrade can get wrong, each with its whole run directory.
 
-A release has left `killed` and the jobs of `cluster` unfinished. The others have had a restart that a later release's
-rules need not allow: after an edit, with other weights, and without a bad sample.
+A release has left `killed` and the jobs of `cluster` unfinished. The others have continued in a way that a later
+release's rules need not allow: after an edit, with other weights, and without a bad sample.
 """
 
 import contextlib
@@ -44,25 +44,28 @@ def _killed(folder):
 
 
 def _edited(folder):
-    """The script is edited during the first attempt, and the second one runs the edit until a preemption."""
-    _write_job(folder, "loop.py", faults=["1-14.hold", "1-15.kill", "2-25.preempt"])
+    """An edit during the first attempt stops the restart. A resume runs the edit until a preemption."""
+    _write_job(folder, "loop.py", faults=["1-14.hold", "1-15.kill"])
     launch = _start(folder, "launch", "golden.yaml")
     _wait_until((folder / "held").exists)
     script = folder / "loop.py"
     script.write_text(script.read_text().replace("TARGET = 1.0", "TARGET = 2.0"))
     (folder / "held").unlink()
-    assert launch.wait() == 105
+    assert launch.wait() == 100
+    (folder / f"{_read_verdict(folder, 'golden')['attempt'] + 1}-25.preempt").touch()
+    assert _resume(folder) == 105
 
 
 def _other_weights(folder):
-    """The second attempt has not loaded the weights, and succeeds."""
+    """The restart has not loaded the weights, and is stopped. A resume does not load them either, and succeeds."""
     _write_job(folder, "loop.py forgetful", faults=["1-15.kill"])
-    assert _start(folder, "launch", "golden.yaml").wait() == 0
+    assert _start(folder, "launch", "golden.yaml").wait() == 100
+    assert _resume(folder) == 0
 
 
 def _skipped_data(folder):
-    """A sample raises, and is left out on default settings. The job is then preempted."""
-    _write_job(folder, "session.py 21", _SAVES, faults=["3-10.preempt"])
+    """A sample raises, and is left out as the job allows. The job is then preempted."""
+    _write_job(folder, "session.py 21", _SAVES + "data: {max_quarantined: 10}\n", faults=["3-10.preempt"])
     assert _start(folder, "launch", "golden.yaml").wait() == 105
 
 
@@ -105,6 +108,10 @@ def _write_job(folder, run, fields="", faults=(), name="golden"):
 def _start(folder, *words, **variables):
     command = [sys.executable, "-m", "zrun.cli.main", *words]
     return subprocess.Popen(command, cwd=folder, env=runs.build_environment(folder, variables))
+
+
+def _resume(folder):
+    return _start(folder, "resume", _read_verdict(folder, "golden")["job"]).wait()
 
 
 def _read_verdict(folder, name):
