@@ -9,7 +9,7 @@ from tests.e2e.conftest import make_job  # noqa: F401 - a fixture
 from tests.golden import formats, runs
 from tests.support.golden.coordinators import started_coordinator
 from tests.support.golden.failures import first, ledger, run
-from tests.support.golden.releases import ROUNDING, without_new_fields
+from tests.support.golden.releases import ROUNDING, version_of, without_new_fields
 
 from zrun.capture.saving import plan
 from zrun.client import registry
@@ -86,9 +86,12 @@ def test_an_outage_and_the_refusals_keep_their_classes(run):
 
 
 @each_archive("own-saves")
-def test_the_records_of_a_repeated_step_agree(run):
+def test_the_records_of_a_repeated_step_agree(run, archive):
     recorder = StepRecorder(MagicMock(rank=0, world_size=1, settings=RankSettings()))
     before, again = (recorder.read(attempt, after=10) for attempt in (3, 5))
+    if version_of(archive.parent) >= (0, 11):  # a resume gives new seeds to the generators that the script leaves alone
+        for name in ("python", "numpy"):
+            assert before[11].parts[Part.GENERATORS].pop(name) != again[11].parts[Part.GENERATORS][name]
     assert compare(before[11], again[11], {Part.LOSSES: 0.0}).identical_parts == {Part.GENERATORS, Part.LOSSES}
     assert compare(before[11], again[12], {Part.LOSSES: 0.0}).causes == [Part.GENERATORS]
 

@@ -1,4 +1,4 @@
-"""A program that follows the manual of 0.10.0 keeps working."""
+"""A program that follows the manual of 0.10.0 or a later release keeps working."""
 
 import importlib
 import lzma

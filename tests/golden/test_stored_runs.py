@@ -1,4 +1,4 @@
-"""Every stored run shows the facts that 0.10.0 shows of it, and resumes as it would there."""
+"""Every stored run shows the facts that each release since 0.10.0 shows of it, and resumes as it would there."""
 
 import pytest
 from tests.golden import shown

@@ -5,13 +5,18 @@ import functools
 import pytest
 from tests.golden import histories, shown
 from tests.support.golden.other_rules import OTHER_RULES, change_rules
-from tests.support.golden.releases import GOLDEN, each_release
+from tests.support.golden.releases import GOLDEN, each_release, version_of
 
 from zrun.core.states import FINAL
 from zrun.decisions.events import CoordinatorStarted
 from zrun.migrations.replay import ReplayCheck
 
 read_release = functools.lru_cache(1)(histories.read_release)
+each_complete_release = pytest.mark.parametrize(
+    "release",
+    [path for path in sorted(GOLDEN.glob("[0-9]*")) if version_of(path) >= (0, 10)],
+    ids=lambda path: path.name,
+)
 
 
 def replay(job, entries, verdict):
@@ -42,13 +47,15 @@ def test_a_history_ends_as_it_did(release):
         machine, is_corrected = replay(job, entries, then["verdict"])
         assert select_facts(histories.describe_ending(machine, entries[-1].at)) == select_facts(then), job
         corrections += is_corrected
-    assert corrections
+    if version_of(release) < (0, 11):  # later rules have not changed yet
+        assert corrections
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("rules", OTHER_RULES)
-def test_a_final_verdict_holds_under_other_rules(rules, monkeypatch):
-    for job, (entries, then) in read_release(GOLDEN / "0.10.0").items():
+@each_complete_release
+def test_a_final_verdict_holds_under_other_rules(release, rules, monkeypatch):
+    for job, (entries, then) in read_release(release).items():
         if then["verdict"]["state"] in FINAL:
             with monkeypatch.context() as patches:
                 change_rules(patches, rules)
@@ -62,9 +69,10 @@ def test_a_final_verdict_holds_under_other_rules(rules, monkeypatch):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("rules", OTHER_RULES)
-def test_no_attempt_number_is_used_twice_under_other_rules(rules, monkeypatch):
+@each_complete_release
+def test_no_attempt_number_is_used_twice_under_other_rules(release, rules, monkeypatch):
     change_rules(monkeypatch, rules)
-    for job, (entries, then) in read_release(GOLDEN / "0.10.0").items():
+    for job, (entries, then) in read_release(release).items():
         machine, _ = replay(job, entries, then["verdict"])
         plan = histories.describe_ending(machine, entries[-1].at)["plan"]
         assert plan is None or plan["attempt"] > then["verdict"]["attempt"], job

@@ -1,5 +1,6 @@
 """The archives of the releases since 0.6.0, as the next attempt's rank finds them."""
 
+import math
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -14,9 +15,9 @@ from zrun.state.tensors.reader import CheckpointReader
 __all__ = ["ledger", "run"]
 
 
-def each_release(name, since=(0, 6)):
+def each_release(name, since=(0, 6), until=(math.inf,)):
     archives = sorted(Path(__file__).parents[1].glob(f"[0-9]*/{name}.tar.xz"))
-    archives = [path for path in archives if version_of(path.parent) >= since]
+    archives = [path for path in archives if since <= version_of(path.parent) <= until]
     assert archives
     return pytest.mark.parametrize("archive", archives, ids=lambda path: path.parent.name)
 
