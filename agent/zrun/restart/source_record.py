@@ -9,7 +9,6 @@ writes gets a *result flag*, a small file in the run directory which tells the n
 import json
 import os
 import sys
-import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property, partial
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import sources
+from zrun.core.hooks import audit_events
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.host.storage_thread import StorageThread
@@ -70,7 +70,7 @@ class Sources:
         self._digests: dict[str, str] = {}
         self._seen_modules: set[str] = set()
         self._module_count = 0
-        self._lock = threading.RLock()
+        self._lock = audit_events.create_lock()
 
     @cached_property
     def _storage(self) -> StorageThread:

@@ -3,7 +3,6 @@
 import math
 import os
 import stat
-import threading
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.hooks import audit_events
 from zrun.core.host.storage_thread import StorageThread
 from zrun.restart.edits import record, versions
 from zrun.restart.edits.readings import Reading, Readings
@@ -76,7 +76,7 @@ class InputRecorder:
         self.after_fork()
 
     def after_fork(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = audit_events.create_lock()
         self._storage: StorageThread | None = None
         self._write_backs = WriteBacks()
         self._unwritten = []

@@ -6,7 +6,6 @@ and which of the files that the ranks have read were unchanged then. A later cha
 """
 
 import os
-import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from typing import Final, NoReturn
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import ZrunError
+from zrun.core.hooks import audit_events
 from zrun.core.strings.formatting import format_list
 from zrun.formats import set_ups
 from zrun.restart.set_up_files.history import EarlierStarts, Version, read_version
@@ -51,7 +51,7 @@ class StaleReads:
         self._rank = rank
         self._history = history
         self._records = records
-        self._lock = threading.RLock()
+        self._lock = audit_events.create_lock()
         self._reads: dict[str, _OldRead] = {}
         self.has_arrived = False
         """This rank has called `init_process_group`."""

@@ -1,0 +1,96 @@
+"""The features that follow a script's files open files themselves, and must not wait for each other then."""
+
+import sys
+import threading
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+from tests.restart.edited_jobs import job
+from tests.worker.hooked import install
+
+from zrun.core import sources as digests
+from zrun.core.hooks import audit_events
+from zrun.core.host.storage_thread import StorageThread
+from zrun.restart import sources
+from zrun.restart.edits import hooks, record
+from zrun.restart.set_up_files.stale_reads import StaleReads
+
+__all__ = ["install", "job"]
+pytestmark = pytest.mark.timeout(60)
+
+
+@pytest.fixture
+def rank_sources(job, install, monkeypatch):
+    """A first rank's two records of its files."""
+    job.start()
+    install(hooks.steps.rank, "settings-files")
+    rank_sources = sources.Sources(digests.locate(job.root / "run", 0))
+    monkeypatch.setattr(sources, "_on_first_rank", [rank_sources])
+    monkeypatch.setattr(sources, "_on_any_rank", [rank_sources])
+    return rank_sources
+
+
+def import_from_bytecode(name):
+    """Python opens the source only if it has no bytecode for it."""
+    exec(compile("RATE = 1", str(Path(name).absolute()), "exec"), {})
+
+
+def list_inputs(job):
+    return {Path(entry["file"]).name for entry in record.read_all(job.root / "run") if entry["event"] == record.READ}
+
+
+def test_an_import_does_not_wait_for_a_write_that_it_blocks(job, rank_sources, monkeypatch):
+    left_waiting = []
+    post = StorageThread.post
+
+    def note_unfinished(storage, work):
+        if not (future := post(storage, work)).done():
+            left_waiting.append(future)
+        return future
+
+    monkeypatch.setattr(StorageThread, "post", note_unfinished)
+    import_from_bytecode("model.py")
+    assert left_waiting == []
+    assert "model.py" in list_inputs(job)
+
+
+def test_an_import_and_the_watcher_do_not_deadlock(job, rank_sources, monkeypatch):
+    both_hold_their_locks = threading.Barrier(2)
+    has_waited = threading.local()
+    read_bytes = Path.read_bytes
+
+    def read_together(path):
+        if path.suffix == ".py" and not vars(has_waited):
+            has_waited.once = True
+            both_hold_their_locks.wait(10)
+        return read_bytes(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read_together)
+    threads = [
+        threading.Thread(target=import_from_bytecode, args=["model.py"], daemon=True),
+        threading.Thread(target=rank_sources.add, args=[[str(Path("train.py").absolute())]], daemon=True),
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(10)
+    job.outside()
+    monkeypatch.setattr(sources, "_on_any_rank", [])
+
+    assert not any(thread.is_alive() for thread in threads)
+    assert "model.py" in list_inputs(job)
+    assert str(Path("train.py").absolute()) in digests.read(digests.locate(job.root / "run", 0))
+
+
+def test_the_check_for_stale_reads_runs_no_listener_under_its_lock(tmp_path):
+    (file := tmp_path / "port.txt").write_text("1234")
+    reads = StaleReads(MagicMock(), MagicMock(), MagicMock())
+    opened = []
+    stop = audit_events.listen("open", lambda _, args: opened.append(args[0]))
+    try:
+        assert reads.add(str(file))
+        sys.audit("open", "the script's", "r", 0)
+    finally:
+        stop()
+    assert opened == ["the script's"]
