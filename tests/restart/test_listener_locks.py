@@ -1,16 +1,15 @@
 """The features that follow a script's files open files themselves, and must not wait for each other then."""
 
-import sys
 import threading
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
 from tests.restart.edited_jobs import job
+from tests.support.restart.opened_files import list_opened_files
 from tests.worker.hooked import install
 
 from zrun.core import sources as digests
-from zrun.core.hooks import audit_events
 from zrun.core.host.storage_thread import StorageThread
 from zrun.restart import sources
 from zrun.restart.edits import hooks, record
@@ -86,11 +85,7 @@ def test_an_import_and_the_watcher_do_not_deadlock(job, rank_sources, monkeypatc
 def test_the_check_for_stale_reads_runs_no_listener_under_its_lock(tmp_path):
     (file := tmp_path / "port.txt").write_text("1234")
     reads = StaleReads(MagicMock(), MagicMock(), MagicMock())
-    opened = []
-    stop = audit_events.listen("open", lambda _, args: opened.append(args[0]))
-    try:
+    with list_opened_files() as opened:
         assert reads.add(str(file))
-        sys.audit("open", "the script's", "r", 0)
-    finally:
-        stop()
-    assert opened == ["the script's"]
+        (tmp_path / "log.txt").write_text("the script's")
+    assert opened == ["log.txt"]

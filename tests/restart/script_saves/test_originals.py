@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from tests.support.restart.opened_files import list_opened_files
 from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
@@ -424,3 +425,13 @@ def test_a_restart_that_zrun_would_not_end_keeps_nothing(restart):
     RESULTS.write_text("new")
     assert not STORE.exists()
     assert undo(second) is None
+
+
+def test_no_listener_runs_while_an_original_is_kept(restart):
+    """It might wait for a thread that needs the keeper's lock."""
+    attempt = restart()
+    with list_opened_files() as opened:
+        RESULTS.write_text("untrained")
+    assert opened == [RESULTS.name]
+    end(attempt)
+    assert RESULTS.read_text() == "the finished results.npy"

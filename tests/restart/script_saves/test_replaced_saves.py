@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 import safetensors.torch
 import torch
+from tests.support.restart.opened_files import list_opened_files
 from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
@@ -322,3 +323,17 @@ def test_under_a_framework_a_removal_does_not_ask_the_storage(start, monkeypatch
     Path("probe").touch()
     Path("probe").unlink()
     assert not news(second)
+
+
+def test_no_listener_runs_while_a_save_is_preserved(begin):
+    """It might wait for a thread that needs the keeper's lock."""
+    first = begin(1)
+    first.save(BEST)
+    first.train().save(LAST)
+    best = best_files()
+
+    second = begin(2)
+    with list_opened_files() as opened:
+        into_an_open_file(second)
+    assert opened.count(BEST.name) == 1
+    assert read(KEPT) == best

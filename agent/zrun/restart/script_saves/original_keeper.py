@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.guard import Guard
+from zrun.core.hooks import audit_events
 from zrun.core.host.probe_files import stat_new_file
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.formats.script_saves import history, kept_files, originals
@@ -57,7 +58,7 @@ class OriginalKeeper:
         self._tracker = tracker
         self._rank = tracker.rank
         self._guard = Guard("the keeping of replaced files", self._rank.warn)
-        self._lock = threading.RLock()
+        self._lock = audit_events.create_lock()
         self._store: Originals | None = None
         """None unless zrun has a reason for which it may end this restart."""
         self._started_at = time.time()

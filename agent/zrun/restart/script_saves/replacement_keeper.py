@@ -13,7 +13,6 @@ without having resumed is left to recording/backup_rules.py.
 
 import os
 import stat
-import threading
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -21,6 +20,7 @@ from typing import Final
 
 from zrun.core.diagnosis.risks import SAVE_KEPT, SAVE_NOT_KEPT
 from zrun.core.guard import Guard
+from zrun.core.hooks import audit_events
 from zrun.core.host import file_system
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
@@ -48,7 +48,7 @@ class ReplacementKeeper:
         self._tracker = tracker
         self._rank = tracker.rank
         self._guard = Guard("the preservation of replaced saves", self._rank.warn)
-        self._lock = threading.RLock()
+        self._lock = audit_events.create_lock()
         self._workdir = Path.cwd()
 
         self._files = dict(tracker.earlier_files)
