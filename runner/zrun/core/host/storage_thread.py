@@ -3,6 +3,7 @@
 import contextvars
 import errno
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -42,7 +43,8 @@ class StorageThread:
         self._running_since: float | None = None
         self._newest: Future[Any] | None = None
         """The future of the call that was queued last. Once it is done, all are."""
-        threading.Thread(target=self._run, name="storage", daemon=True).start()
+        if not sys.is_finalizing():  # Python 3.11 would wait for the thread's start for good
+            threading.Thread(target=self._run, name="storage", daemon=True).start()
 
     @property
     def stalled_s(self) -> float:
@@ -56,8 +58,11 @@ class StorageThread:
         return self._newest is None or self._newest.done()
 
     def start(self, work: Callable[[], _T]) -> "Future[_T]":
-        """Queue `work`, with the caller's context variables. Raises StorageStalledError if too much is queued."""
-        if self._waiting.qsize() >= MAX_WAITING:
+        """Queue `work`, with the caller's context variables.
+
+        Raises StorageStalledError if too much is queued, or if Python has stopped its threads at the exit.
+        """
+        if self._waiting.qsize() >= MAX_WAITING or sys.is_finalizing():
             raise StorageStalledError
         future: Future[_T] = Future()
         self._newest = future
