@@ -1,6 +1,7 @@
 """Which of the files that a script opens define its training."""
 
 import os
+import py_compile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -102,3 +103,14 @@ def test_a_stalled_run_directory_does_not_block_the_script(tmp_path, monkeypatch
     watched._storage.finish()
     assert run.result_flag(str(tmp_path / "second.txt")).exists()
     assert list(record.read(place)) == [str(tmp_path / "settings.json")]
+
+
+def test_a_module_is_recorded_if_python_opens_only_its_bytecode(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    place = record.locate(tmp_path / "run", 0)
+    rank_sources = sources.Sources(place)
+    for file in map(Path, ["experiment.py", "site-packages/library.py"]):
+        file.parent.mkdir(exist_ok=True)
+        file.write_text("RATE = 1")
+        rank_sources.note_file_read(py_compile.compile(str(file)))
+    assert list(record.read(place)) == [str(tmp_path / "experiment.py")]

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property, partial
+from importlib.util import source_from_cache
 from pathlib import Path
 from typing import Final
 
@@ -101,6 +102,9 @@ class Sources:
     def note_file_read(self, name: str) -> None:
         """Record a file that the script reads before its first step, if it looks like settings."""
         file = _absolute(name)
+        if file.endswith(".pyc"):  # Python does not open the source of a module whose bytecode is cached
+            with suppress(ValueError):
+                file = source_from_cache(file)
         if file.endswith(".pyc") or not self._may_be_settings(file):
             return
         if not self._read_files.admit(file):
