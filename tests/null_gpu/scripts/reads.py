@@ -6,6 +6,7 @@ Each step waits for the device before it queues its own kernel, so the GPU idles
 import json
 import sys
 import time
+from itertools import pairwise
 from pathlib import Path
 
 import torch
@@ -29,12 +30,15 @@ class Samples(Dataset):
 model = torch.nn.Linear(8, 1, device="cuda:1")  # not the current device
 optimizer = torch.optim.SGD(model.parameters())
 inputs = torch.ones(2, 8).to("cuda:1")
-before = sum(map(controls.calls, SYNCS))
+counts = [sum(map(controls.calls, SYNCS))]
 for _ in DataLoader(Samples()):
     with torch.cuda.device(1):
         torch.cuda.synchronize()
         model(inputs).sum().backward()
         optimizer.step()
         controls.busy(kernel_s)
-seen = {"extra_syncs": sum(map(controls.calls, SYNCS)) - before - STEPS, "contexts": controls.contexts()}
+    counts.append(sum(map(controls.calls, SYNCS)))
+counts[-1] = sum(map(controls.calls, SYNCS))  # with the loader's end
+extra_syncs = [after - before - 1 for before, after in pairwise(counts)]
+seen = {"extra_syncs": extra_syncs, "contexts": controls.contexts()}
 Path("seen.json").write_text(json.dumps(seen))
