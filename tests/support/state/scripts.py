@@ -1,8 +1,8 @@
 """Runs a script with a Session in this process, as the successive attempts of one run."""
 
+import importlib.util
 import os
 import sys
-import types
 from contextlib import suppress
 from textwrap import dedent, indent
 from unittest.mock import patch
@@ -80,8 +80,8 @@ class Run:
 
         file = self.folder / f"script{self.number}.py"
         file.write_text(HEADER + dedent(script))
-        module = types.ModuleType("users_script")
-        vars(module).update(__file__=str(file), fault=fault, seen=self.seen)
+        module = importlib.util.module_from_spec(importlib.util.spec_from_file_location("users_script", file))
+        vars(module).update(fault=fault, seen=self.seen)
 
         notes = self.folder / f"notes{self.number}"
         writer = RankEventWriter(notes, None)
