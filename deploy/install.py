@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parent.parent
 VENV = ROOT / ".venv"
 CONSTRAINTS = ROOT / "deploy" / "constraints.txt"
 NEEDED_BYTES = 3 << 30
-NEWEST_PYTHON = (3, 14)
+NEWEST_PYTHON = (3, 15)
 """The newest one for which the torch in constraints.txt has a wheel."""
 
 

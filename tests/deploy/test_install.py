@@ -20,10 +20,10 @@ print(found)
 """
 
 
-@pytest.mark.parametrize(("has_torch", "chosen"), [(False, "3.12"), (True, "3.15")])
+@pytest.mark.parametrize(("has_torch", "chosen"), [(False, "3.15"), (True, "3.16")])
 def test_a_python_is_chosen_for_which_there_is_a_torch(tmp_path: Path, has_torch: bool, chosen: str) -> None:
     shutil.copy(ROOT / "zrun", tmp_path)
-    for name, minor in (("python3", 15), ("python3.12", 12)):
+    for name, minor in (("python3", 16), ("python3.15", 15), ("python3.12", 12)):
         # It runs the real check as that version, and prints its version in place of an installation.
         (tmp_path / name).write_text(f"""#!{sys.executable}
 import sys
