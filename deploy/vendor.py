@@ -16,8 +16,8 @@ from typing import Final
 INTO: Final = Path(__file__).resolve().parent.parent / "dashboard/zrun/dashboard/vendor"
 PACKAGES: Final = {
     "preact": ("11.3.0", {"dist/preact.mjs": "preact.js", "hooks/dist/hooks.mjs": "hooks.js"}),
-    "@preact/signals-core": ("1.14.5", {"dist/signals-core.mjs": "signals-core.js"}),
-    "@preact/signals": ("2.11.4", {"dist/signals.mjs": "signals.js"}),
+    "@preact/signals-core": ("1.15.0", {"dist/signals-core.mjs": "signals-core.js"}),
+    "@preact/signals": ("2.12.0", {"dist/signals.mjs": "signals.js"}),
     "htm": ("3.1.1", {"dist/htm.mjs": "htm.js"}),
     "uplot": ("1.6.32", {"dist/uPlot.iife.min.js": "uplot.js", "dist/uPlot.min.css": "uplot.css"}),
 }
