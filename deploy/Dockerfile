@@ -1,7 +1,7 @@
 # zrun with the tested package versions, for coordinators, agents and jobs.
-#   docker build -f deploy/Dockerfile --build-arg TORCH=cu130 -t zrun .
-ARG PYTHON=3.12
-# cpu, or a CUDA variant in which pytorch.org has the tested torch: cu126 or cu130.
+#   docker build -f deploy/Dockerfile --build-arg TORCH=cu132 -t zrun .
+ARG PYTHON=3.15
+# cpu, or a CUDA variant in which pytorch.org has the tested torch, such as cu132.
 ARG TORCH=cpu
 
 FROM python:${PYTHON}-slim-bookworm AS build
