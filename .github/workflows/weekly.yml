@@ -40,8 +40,9 @@ jobs:
     env:
       ZRUN_TORCH_INDEX: https://download.pytorch.org/whl/cpu
       OPTIONS: ${{ matrix.options }}
+      ZRUN_PYTHON: /opt/tests/bin/python
     steps:
-      - run: apt-get update && apt-get install -y bzip2 ca-certificates curl g++ git iproute2 procps python3-dev python3-venv
+      - run: apt-get update && apt-get install -y bzip2 ca-certificates curl g++ git iproute2 procps python3
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
@@ -49,6 +50,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: micromamba create -y -p /opt/tests --override-channels -c conda-forge python=3.15
       - run: ./tests/run $OPTIONS
 
   newest-releases:
@@ -62,6 +64,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # Libraries drop the oldest Python first, and pip would then silently take an earlier release.
-          python-version: "3.14"
+          python-version: "3.15"
       - run: ./tests/newest
