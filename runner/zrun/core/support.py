@@ -13,7 +13,7 @@ MIN_PYTHON: Final = "3.11"
 """For the command line, the coordinator and the agent."""
 MIN_RANK_PYTHON: Final = "3.10"
 MIN_TORCH: Final = "2.6"
-BYTECODE_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+BYTECODE_PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14", "3.15")
 """The versions of CPython on which tests/watch/errors/test_unwinding.py passes. Run it before adding one."""
 BYTECODE_RANGE: Final = f"{BYTECODE_PYTHONS[0]} to {BYTECODE_PYTHONS[-1]}"
 

@@ -9,6 +9,7 @@ from tests.support.watch.unwinding import calls_the_script, judged
 
 from zrun.core.support import rank_limitation
 from zrun.watch.errors import unwinding
+from zrun.watch.errors.bytecode.context_managers import always_returns_false
 from zrun.watch.errors.bytecode.disassembly import disassemble
 
 LEAVES = {
@@ -190,7 +191,7 @@ def test_an_uncaught_exception_is_predicted_to_escape(name: str) -> None:
     assert all(answers)
 
 
-@pytest.mark.parametrize(("python", "on"), [("3.10.14", False), ("3.11.2", True), ("3.14.0", True), ("3.15.1", False)])
+@pytest.mark.parametrize(("python", "on"), [("3.10.14", False), ("3.11.2", True), ("3.15.1", True), ("3.16.0", False)])
 def test_the_analysis_is_off_on_an_untested_python(python: str, on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zrun.watch.errors.unwinding.LIMITATION", rank_limitation(python))
     assert judged("try:\n    raise ValueError\nfinally:\n    ask()\n") == [on]
@@ -439,6 +440,7 @@ MAY_STAY = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:'(return|continue)' in a 'finally' block:SyntaxWarning")
 @pytest.mark.parametrize("name", MAY_STAY)
 def test_a_possibly_caught_exception_is_not_predicted_to_escape(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "unraisablehook", lambda _: None)  # what a destructor raises is nobody's
@@ -481,6 +483,36 @@ def test_an_exception_outside_the_script_is_not_sure_to_leave_it() -> None:
     with pytest.raises(ZeroDivisionError):
         divides()
     assert found == [unwinding.Outcome.OPEN]
+
+
+@pytest.mark.parametrize("result", ["None", "False", "0", "''", "()", "True", "1", "-1", "'yes'", "1000"])
+def test_an_exit_that_returns_a_constant_suppresses_only_if_that_is_true(result):
+    function = eval(f"lambda: {result}")
+    assert always_returns_false(function.__code__) is not bool(function())
+
+
+@pytest.mark.parametrize("clause", ["colorsys.Missing", "Error"])
+def test_a_clause_for_a_lazily_imported_class_may_catch_and_is_not_imported(clause, monkeypatch):
+    for module in ("colorsys", "wave"):
+        monkeypatch.delitem(sys.modules, module, raising=False)
+    text = f"""
+    import sys
+    lazy import colorsys
+    lazy from wave import Error
+    def work():
+        try:
+            try:
+                raise ValueError
+            finally:
+                ask()
+                loaded.extend({{"colorsys", "wave"}} & sys.modules.keys())
+        except {clause}:
+            pass
+    work()
+    """
+    loaded = []
+    assert judged(text, loaded=loaded) == [False]
+    assert loaded == []
 
 
 def test_the_exception_table_is_read_as_python_reads_it() -> None:

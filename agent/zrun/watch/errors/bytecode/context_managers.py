@@ -7,7 +7,7 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Final
 
-from zrun.watch.errors.bytecode.disassembly import JUMPS, Disassembly, disassemble
+from zrun.watch.errors.bytecode.disassembly import CONSTANTS, JUMPS, Disassembly, disassemble
 
 _HARMLESS_MODULES: Final = frozenset({"_io", "_thread"})
 """Files and locks, whose __exit__ is written in C."""
@@ -31,7 +31,7 @@ def find_manager_expression(function: Disassembly, handler_offset: int) -> int |
 
 def _enters_manager(function: Disassembly, index: int) -> bool:
     opname = function.instructions[index].opname
-    if opname == "COPY":  # Python 3.14 has this pair in place of BEFORE_WITH
+    if opname == "COPY":  # from Python 3.14 on, this pair is in place of BEFORE_WITH
         return function.instructions[index + 1].opname == "LOAD_SPECIAL"
     return opname == "BEFORE_WITH"
 
@@ -70,6 +70,6 @@ def always_returns_false(code: CodeType) -> bool:
         if instruction.opname == "RETURN_VALUE":
             before = function.instructions[index - 1]
             # If a jump leads to the return, as in `return a or None`, the value need not be the preceding constant.
-            if before.opname != "LOAD_CONST" or before.argval or instruction.offset in jumped_to:
+            if before.opname not in CONSTANTS or before.argval or instruction.offset in jumped_to:
                 return False
     return True

@@ -11,6 +11,8 @@ from types import CodeType
 from typing import Any, Final, NamedTuple
 
 JUMPS: Final = frozenset({*dis.hasjrel, *dis.hasjabs, *getattr(dis, "hasjump", ())})
+CONSTANTS: Final = frozenset({"LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT"})
+"""The instructions that push a constant. From Python 3.15 on, None, True and False are common constants."""
 _NO_OPS: Final = frozenset({"EXTENDED_ARG", "CACHE", "NOP", "NOT_TAKEN"})
 
 
