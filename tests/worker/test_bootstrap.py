@@ -26,7 +26,7 @@ class Own: pass
 print(json.dumps({
     "name": __name__, "file": __file__, "argv": sys.argv, "path0": sys.path[0], "cwd": os.getcwd(),
     "spec": getattr(__spec__, "name", None), "package": __package__, "own": Own.__module__,
-    "main": sys.modules["__main__"].__dict__ is globals(), "doc": __doc__,
+    "main": sys.modules["__main__"].__dict__ is globals(), "doc": __doc__, "names": sorted(globals()),
 }, sort_keys=True))
 """
 

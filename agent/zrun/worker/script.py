@@ -11,10 +11,14 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import CodeType, ModuleType, TracebackType
+from typing import Final
 
 from zrun.core.diagnosis.script_errors import calls_script
 from zrun.watch.rank.context import current_rank
 from zrun.watch.script_hooks import script_hooks_of
+
+_HAS_CACHED: Final = sys.version_info < (3, 15)
+"""Whether Python gives a module the attribute `__cached__`."""
 
 
 def _fresh_main() -> ModuleType:
@@ -49,7 +53,8 @@ def load_script(path: str, arguments: list[str]) -> Callable[[], None]:
         sys.path[0] = str(file.resolve().parent)
     module = _fresh_main()
     module.__file__ = str(file.absolute())
-    module.__dict__["__cached__"] = None
+    if _HAS_CACHED:
+        module.__dict__["__cached__"] = None
     module.__loader__ = importlib.machinery.SourceFileLoader("__main__", module.__file__)
     return lambda: _execute(compile(text, str(file.absolute()), "exec", dont_inherit=True), module)
 
@@ -73,7 +78,8 @@ def load_module(name: str, arguments: list[str]) -> Callable[[], None]:
     module.__loader__ = spec.loader
     module.__package__ = spec.parent
     module.__file__ = spec.origin
-    module.__dict__["__cached__"] = spec.cached
+    if _HAS_CACHED:
+        module.__dict__["__cached__"] = spec.cached
     loader = spec.loader
 
     def run() -> None:
