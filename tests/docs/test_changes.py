@@ -31,7 +31,7 @@ ONLY_OBSERVE = """
 """The features that leave the script's results, files and processes alone."""
 PARTS_OF = {
     "Session": "session-loader stream-workers accumulation device-steps pipeline-resume "
-    "optimizer-audit scheduler-audit input-audit",
+    "optimizer-audit scheduler-audit input-audit lazy-session",
     "ZrunCallback": "trainer-callback lightning-callback batch-seeding",
     "--capture-loop": "loop-capture loop-passes log-flushing",
     "checkpoint.memory_overlap": "snapshot-overlap",

@@ -89,6 +89,8 @@ def test_the_scripts_own_seed_wins_over_a_late_import(draws):
         ("import os, zrun.worker as w", True),
         ("from pack import (\n    other,  # comment\n    loop,\n)", True),
         ("from pack.entry import *", True),
+        ("lazy import zrun.worker", True),
+        ("import os; lazy from pack import entry", True),
         ("import pack.other, train, zrunner\n# import zrun", False),
     ],
 )

@@ -6,6 +6,7 @@ such as Unsloth compile edited copies of Trainer's methods, with further globals
 
 from typing import Any
 
+from zrun.core import lazy_imports
 from zrun.state.audit.usage import functions_of
 
 
@@ -17,6 +18,10 @@ def namespaces_with(name: str, trainer: Any) -> list["_Namespace"]:
     globals_by_id = {
         id(function.__globals__): function.__globals__ for function in functions if name in function.__globals__
     }
+    for names in globals_by_id.values():
+        # A hook must wrap the function itself. Its library is loaded already, since Trainer imports it too.
+        if lazy_imports.is_placeholder(names[name]):
+            names[name] = names[name].resolve()
     return [_Namespace(names) for names in globals_by_id.values()]
 
 

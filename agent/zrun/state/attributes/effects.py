@@ -23,6 +23,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from zrun.core import lazy_imports
 from zrun.state.attributes.attributes import Attributes
 from zrun.state.attributes.fingerprints import is_stateful
 from zrun.state.attributes.method_source import Method, MethodSource, chain_of, is_own, targets_of
@@ -133,6 +134,8 @@ class Effects:
         # The call changes an object that a restart builds anew, as in `self.dataset.shuffle()`.
         if is_receiver_unsaved or _is_in_data_pipeline(names):
             self.changes_process_state = True
+        elif lazy_imports.is_placeholder(callee):  # it may be the script's function, which its name does not describe
+            self.has_unknown_effect = True
         elif parsed is not None and len(self._visited) < _MAX_FOLLOWED_FUNCTIONS:
             if parsed.function not in self._visited:  # its effects count once, which also ends a recursion
                 self._visited.add(parsed.function)

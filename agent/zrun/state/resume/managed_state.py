@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final
+from typing import Any
 
 import torch.distributed as dist
 
@@ -29,6 +29,7 @@ from zrun.core.guard import Guard, summarize
 from zrun.core.hooks.patches import is_disabled
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.heartbeat import Flag, Phase, StopKind
+from zrun.core.lazy_imports import has_imported_session
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.resume import failed_restores, settings
 from zrun.restart.resume.chooser import Candidate
@@ -57,8 +58,6 @@ from zrun.watch.rank.parallelism import strategy_of
 from zrun.watch.steps.framework import framework_steps_of
 from zrun.watch.steps.saver import Saver, SaveStatus
 from zrun.watch.steps.training import training_of
-
-_SESSION: Final = "zrun.state.session.session"
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,14 +168,14 @@ class ManagedTraining(Saver):
         return tracks_script_saves and context.settings.resume != "never" and bool(env.get(env.CHECKPOINT_DIR))
 
     def _step_aside_if_unsupported(self, world_size: int) -> None:
-        if self.active and _SESSION in sys.modules:
+        if self.active and has_imported_session():
             self.step_aside("the script imports Session, which may need the job's checkpoints later")
         if self.active and not world_size == _group_size() == self._context.world_size:
             self.step_aside("the framework does not train on all ranks together")
 
     def _report_ignored_resume(self) -> None:
         resume = self._context.settings.resume
-        if resume not in {"auto", "never"} and _SESSION not in sys.modules:  # any other value is a path
+        if resume not in {"auto", "never"} and not has_imported_session():  # any other value is a path
             self._context.report_risk(
                 NOT_RESUMED,
                 f"checkpoint.resume is ignored, so this training does not start from {resume}",

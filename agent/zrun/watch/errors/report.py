@@ -30,6 +30,7 @@ from zrun.core.host.private_files import write_text
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag, Phase
+from zrun.core.lazy_imports import FAILURE_NOTE
 from zrun.watch.device.gpu_count import count_after_error
 from zrun.watch.device.memory_history import GpuMemoryHistory
 from zrun.watch.errors import exit_condition, own_exit, remote, samples
@@ -78,10 +79,14 @@ def _cause_of(error: BaseException) -> BaseException | None:
     if sys.version_info >= (3, 11) and isinstance(error, builtins.BaseExceptionGroup):
         return error.exceptions[0]  # a chain cannot branch, so the first exception stands for the group
     if error.__cause__:
-        return error.__cause__
+        return None if _only_shows_lazy_import(error.__cause__) else error.__cause__
     if error.__suppress_context__ or getattr(error.__context__, _HANDLED, False):
         return None
     return error.__context__
+
+
+def _only_shows_lazy_import(cause: BaseException) -> bool:
+    return type(cause) is ImportError and isinstance(cause.msg, str) and bool(FAILURE_NOTE.fullmatch(cause.msg))
 
 
 def serial_of(error: BaseException) -> int:

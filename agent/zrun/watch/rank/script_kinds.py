@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from typing import Final
 
+from zrun.core import lazy_imports
 from zrun.core.field_effects import Script, find_warnings
 from zrun.core.ipc.events import has_spawned_group
 from zrun.watch.rank.context import RankContext
@@ -23,6 +24,14 @@ _LOOP_MODULES: Final = (
     "megatron.training",
 )
 """A script that has imported one of these modules may yet start a Session or a framework."""
+_LAZY_LOOP_NAMES: Final = (
+    lazy_imports.SESSION,
+    "transformers.Trainer",
+    "transformers.Seq2SeqTrainer",
+    "trl",
+    "lightning",
+)
+"""So may one that has lazily imported one of those modules, or one of these names, which lead to them."""
 
 
 class ScriptKinds:
@@ -51,7 +60,7 @@ class ScriptKinds:
         if self._is_done:
             return
         self._steps += 1
-        may_be_warming_up = self._steps <= _WARM_UP_STEPS and any(name in sys.modules for name in _LOOP_MODULES)
+        may_be_warming_up = self._steps <= _WARM_UP_STEPS and _has_imported_loop()
         if not self._kinds and may_be_warming_up:
             return  # it is too early to call this a plain loop, since a Trainer, for example, may still begin
         self.warn()
@@ -81,6 +90,11 @@ class ScriptKinds:
             kinds = Script.UNWATCHED
         for warning in find_warnings(rank.settings.limited_fields, kinds):
             rank.warn(warning)
+
+
+def _has_imported_loop() -> bool:
+    is_loaded = any(name in sys.modules for name in _LOOP_MODULES)
+    return is_loaded or any(map(lazy_imports.is_pending, (*_LOOP_MODULES, *_LAZY_LOOP_NAMES)))
 
 
 def script_kinds_of(rank: RankContext) -> ScriptKinds:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core import env
+from zrun.core import env, lazy_imports
 from zrun.core.hooks.patches import Patches
 from zrun.watch.rank.context import RankContext
 
@@ -125,3 +125,13 @@ def protect_snapshots() -> None:
     # Change only a value that `apply` has set, and that the script has left alone.
     if _applied.pop(_NCCL_ERRORS, None) == env.get(_NCCL_ERRORS):
         env.put(_NCCL_ERRORS, "3")  # end the process without aborting the communicator
+
+
+def install_lazy_session(patches: Patches, _rank: RankContext) -> None:
+    """A lazy import of Session runs only at its first use, when the process group has read the variable already."""
+
+    def before_group(*_: Any, **__: Any) -> None:
+        if lazy_imports.is_pending(lazy_imports.SESSION):
+            protect_snapshots()
+
+    patches.observe("init_process_group", before_group)

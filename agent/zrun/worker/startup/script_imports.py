@@ -14,7 +14,9 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-_IMPORT: Final = re.compile(r"(?:^|;)[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]+(\([^)]*|[^\n;#]*)", re.MULTILINE)
+_IMPORT: Final = re.compile(
+    r"(?:^|;)[ \t]*(?:lazy[ \t]+)?(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]+(\([^)]*|[^\n;#]*)", re.MULTILINE
+)
 """Matches an import statement. Its groups are the module after `from`, if any, and the list after `import`."""
 _NAME: Final = re.compile(r"(?:^|[,(\n])\s*(\w[\w.]*)")
 """Matches each name in that list, without its `as` alias."""

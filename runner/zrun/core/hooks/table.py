@@ -706,6 +706,13 @@ _TORCH: Final = (
         hooks=(Hook("init_process_group", "Compares the rank and the size with the launcher's"),),
     ),
     Feature(
+        "lazy-session",
+        modules=("torch.distributed.distributed_c10d",),
+        installer="worker.startup.launcher_variables:install_lazy_session",
+        without="a script that imports `Session` lazily keeps torchrun's handling of NCCL errors",
+        hooks=(Hook("init_process_group", "Sets the handling of NCCL errors, as the import of Session would have"),),
+    ),
+    Feature(
         "set-up-end",
         modules=("torch.distributed.distributed_c10d",),
         installer="restart.set_up_files.hooks:install_end",

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import zrun
 from zrun.core.diagnosis.user_code import UserCode, folder
+from zrun.core.lazy_imports import FAILURE_NOTE
 
 FRAMES: Final = 4
 _MAX_LINE_LENGTH: Final = 160
@@ -23,7 +24,7 @@ _PLACE: Final = re.compile(r'^[ |]*File "(.+)", line (\d+)(?:,|$)', re.MULTILINE
 """A frame of a traceback, or the place of a SyntaxError."""
 _DUMPED: Final = re.compile(r'^ +File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
 """A frame of a faulthandler dump, which has no code, and no comma before `in`."""
-_IMPORT: Final = re.compile(r"(?:from \S+ )?import \S")
+_IMPORT: Final = re.compile(r"(?:lazy )?(?:from \S+ )?import \S")
 _ZRUN_DIRS: Final = tuple(folder(root) for root in zrun.__path__)
 """zrun's own directories are listed because, in a source checkout, they are outside site-packages."""
 
@@ -92,7 +93,8 @@ def _root_frames(traceback: str) -> list[_Frame]:
 
 
 def _first_exception(traceback: str) -> str:
-    return _NEXT_IN_CHAIN.split(traceback, maxsplit=1)[0]
+    first, *later = _NEXT_IN_CHAIN.split(traceback, maxsplit=2)
+    return later[0] if later and FAILURE_NOTE.search(first) else first
 
 
 def raised_by_user_code(traceback: str | None, where: str | None = None) -> bool:
