@@ -7,7 +7,7 @@ they reach a remote coordinator.
 import json
 import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 import torch.distributed as dist
@@ -38,7 +38,7 @@ def run_benchmark() -> dict[str, Any]:
         "sizes": SIZES,
     }
     for name, rings in (("intra", within), ("inter", between)):
-        group, _ = dist.new_subgroups_by_enumeration(rings)  # type: ignore[no-untyped-call]  # torch leaves it untyped
+        group = cast("dist.ProcessGroup", dist.new_subgroups_by_enumeration(rings)[0])  # each rank is in one ring
         several = len(rings[0]) > 1
         timings[name] = [time_collective(op, count, device, group) for op in OPS for count in SIZES] if several else []
     return timings

@@ -27,7 +27,7 @@ def carry_over(trainer: Any, callback: Any, state: dict[str, Any]) -> dict[str, 
     if old_folder is None or new_folder is None or str(old_folder) == str(new_folder):
         return state
 
-    kept_paths = {*state.get("best_k_models", ()), *(state.get(key) for key in _PATHS)} - {"", None}
+    kept_paths = set(filter(None, [*state.get("best_k_models", ()), *map(state.get, _PATHS)]))
     # One rank makes the links for all. A remote folder, such as s3://..., has no links, so its paths stay as they are.
     new_paths: dict[str, str] = {}
     if trainer.is_global_zero and not is_remote(old_folder) and not is_remote(new_folder):

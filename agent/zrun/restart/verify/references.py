@@ -107,8 +107,9 @@ class References:
         if not stored:
             return None
 
-        beginning = Beginning(**_known_fields(Beginning, stored.get("beginning", {})))
-        return Reference(**_known_fields(Reference, stored) | {"beginning": beginning})
+        known = _known_fields(Reference, stored)
+        known["beginning"] = Beginning(**_known_fields(Beginning, stored.get("beginning", {})))
+        return Reference(**known)
 
     def keep_only(self, saves: Collection[SaveId]) -> None:
         """Delete the references that this process has written for any other saves."""

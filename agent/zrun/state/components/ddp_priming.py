@@ -67,7 +67,7 @@ def _backward_zeros(ddp: DistributedDataParallel, order: Sequence[str]) -> None:
     with torch.enable_grad():
         chain = torch.zeros((), requires_grad=True)
         for name in reversed(order):
-            chain = _ZeroGradient.apply(params[name], chain, id(params[name]) in sparse)  # type: ignore[no-untyped-call]
+            chain = _ZeroGradient.apply(params[name], chain, id(params[name]) in sparse)
         chain.backward()  # type: ignore[no-untyped-call]
 
 

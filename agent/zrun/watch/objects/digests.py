@@ -11,7 +11,7 @@ import ctypes
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import ProxyTypes
 from zlib import crc32
 
@@ -90,7 +90,7 @@ def checksum(tensor: torch.Tensor) -> int:
 
 def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     """A view of a few hundred elements spread over the tensor."""
-    tensor = as_plain(tensor).detach()
+    tensor = cast("torch.Tensor", as_plain(tensor)).detach()
     if tensor.is_contiguous():
         # `| 1` makes the stride odd. In a matrix of 256 by 256, a stride of 256 would visit only the first column.
         return tensor.view(-1)[:: tensor.numel() // _SAMPLED_ELEMENTS | 1]

@@ -69,7 +69,7 @@ class Attendance:
                 store.compare_set(self._key("result"), "", "complete")
             with meeting():  # shows the watchdog that this rank waits for the others
                 store.wait([self._key("result")], _TIMEOUT)
-        self.was_complete = store.get(self._key("result")) == b"complete"
+        self.was_complete = bool(store.get(self._key("result")) == b"complete")
         return self.was_complete
 
     def find_rank_without_resume(self) -> int | None:

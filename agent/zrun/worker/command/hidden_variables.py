@@ -29,7 +29,7 @@ def hide_rank_variables(
     rank.hides_rank_variables = True
     for name in env.FROM_LAUNCHER:
         env.drop(name)
-    env.set_or_unset(user_variables | (_node_variables(nodes) if nodes else {}))
+    env.set_or_unset({**user_variables, **(_node_variables(nodes) if nodes else {})})
     if nodes is None:
         lightning.own_ranks.append(OwnRanks(rank))  # lets Lightning add its ranks to this job
 

@@ -28,6 +28,7 @@ def add_step_values(router: APIRouter, requested_job: Any) -> None:
                 points = await asyncio.to_thread(read_step_values, record.folder, metric, range(first, last + 1))
         except OSError as error:
             raise NotFoundError(f"cannot read the metrics of {record.id}: {error.strerror}") from error
-        columns = to_columns(points) | {"step": [point.x for point in points]}
+        columns = to_columns(points)
+        columns["step"] = [point.x for point in points]
         del columns["at_s"]
         return {"job": record.id, "columns": columns}

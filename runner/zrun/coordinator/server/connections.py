@@ -62,7 +62,7 @@ class LimitedHttp(HttpToolsProtocol):
         self._cancel_timeout()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._header_bytes += len(data)
         super().data_received(data)
         if self._header_bytes > LARGEST_HEAD and not self.transport.is_closing():

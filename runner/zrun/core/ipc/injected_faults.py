@@ -59,7 +59,8 @@ class Drill:
     def from_json(cls, text: str) -> "Drill":
         """Raises ValueError, KeyError or TypeError for malformed input."""
         value: dict[str, Any] = json.loads(text)
-        return cls(**value | {"faults": tuple(InjectedFault(**fault) for fault in value["faults"])})
+        value["faults"] = tuple(InjectedFault(**fault) for fault in value["faults"])
+        return cls(**value)
 
     @property
     def traces_dir(self) -> Path:

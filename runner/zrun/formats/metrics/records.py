@@ -65,13 +65,12 @@ def to_value(value: Any) -> Value:
     """Convert anything to what a record can hold."""
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else str(float(value))
-    converted: Value
     if value is None or isinstance(value, int):
         # An integer beyond 64 bits, such as a count of FLOPs, becomes a float.
-        converted = limit_integers(value)
-    else:
-        converted = escape_surrogates(shorten_strings(str(value), LONGEST_TEXT))
-    return converted
+        number: Value = limit_integers(value)
+        return number
+    text: str = escape_surrogates(shorten_strings(str(value), LONGEST_TEXT))
+    return text
 
 
 def to_number(value: object) -> float | None:

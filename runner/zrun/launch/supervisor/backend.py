@@ -87,7 +87,8 @@ def read(folder: RunFolder) -> Backend:
     stored = read_json(backend_path(folder))
     known = {field.name: stored[field.name] for field in fields(Backend) if field.name in stored}
     # JSON has turned the two tuples into lists.
-    return Backend(**known | {name: tuple(known.get(name, ())) for name in ("agents", "hosts")})
+    known |= {name: tuple(known.get(name, ())) for name in ("agents", "hosts")}
+    return Backend(**known)
 
 
 def command(text: str) -> tuple[str, ...]:

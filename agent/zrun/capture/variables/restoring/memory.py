@@ -119,7 +119,7 @@ def _attach(node: Node, data: torch.Tensor, refuse: Callable[[RefusalError], NoR
     refusal = RefusalError(f"a backward pass goes through {node['path']}, whose graph cannot be saved")
     factor = torch.ones((), dtype=data.dtype, device=data.device, requires_grad=True)
     with torch.enable_grad():
-        tripwire = _Tripwire.apply(factor, partial(refuse, refusal))  # type: ignore[no-untyped-call]
+        tripwire = _Tripwire.apply(factor, partial(refuse, refusal))
         return data.mul_(tripwire)
 
 

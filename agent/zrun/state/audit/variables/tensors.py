@@ -119,8 +119,9 @@ class _Weights:
     def _trained_shapes(self) -> Counter[tuple[int, ...]]:
         """The shapes of the trained weights, both whole and of this rank's shards."""
         trained = [weight for weight in self._parameters if weight.requires_grad]
-        whole = Counter(tuple(getattr(weight, "ds_shape", weight.shape)) for weight in trained)
-        return whole | Counter(tuple(local_part(weight).shape) for weight in trained)
+        shapes = Counter(tuple(getattr(weight, "ds_shape", weight.shape)) for weight in trained)
+        shapes |= Counter(tuple(local_part(weight).shape) for weight in trained)
+        return shapes
 
     @cached_property
     def _trained_size(self) -> int:

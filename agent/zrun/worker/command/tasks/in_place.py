@@ -215,7 +215,8 @@ class _SetUpRecords:
             rank.note(RankEventKind(event.pop("kind")), **event)
         ledger = _open_ledger(rank)
         for entry in self.ledger_entries:
-            ledger.append(**entry | {"rank": rank.rank})
+            fields: dict[str, Any] = {**entry, "rank": rank.rank}
+            ledger.append(**fields)
         for segment in self.segments:
             shm_registry.register_segment(Path(env.get(env.SHM_DIR)), segment)
 

@@ -158,8 +158,8 @@ def _resolve_policy(where: str | None, last: int | None, every: int | None) -> R
         )
 
     defaults = Keep()
-    keep = {"last": defaults.last, "every_steps": defaults.every_steps} | job_policy
-    return RetentionPolicy(keep["last"], every or keep["every_steps"])
+    every_steps = every or job_policy.get("every_steps", defaults.every_steps)
+    return RetentionPolicy(job_policy.get("last", defaults.last), every_steps)
 
 
 def _delete(
