@@ -48,6 +48,7 @@ def serve_hub(home):
             "HF_HOME": str(home),
             "HF_TOKEN": "made-up",
             "HF_HUB_OFFLINE": "0",
+            "HF_HUB_ETAG_TIMEOUT": "10",  # the default; httpcore2 overflows on a very large inherited one
             "TRANSFORMERS_OFFLINE": "0",
             "HF_HUB_DISABLE_XET": "1",
             "HF_HUB_DISABLE_TELEMETRY": "1",

@@ -35,7 +35,7 @@ SUPPORTED: Final = {
     "wandb": ("0.32", "0.32"),
     "mlflow": ("3.0", "3.19"),
     "aiohttp": ("3.9", "3.14"),
-    "huggingface_hub": ("0.36", "2.4"),
+    "huggingface_hub": ("0.36", "2.10"),
 }
 """Library -> the oldest supported version and the newest tested one."""
 
