@@ -11,7 +11,7 @@ from tests.environments.torch_releases import NEWEST, OLDEST, PINNED, RELEASES, 
 from tests.support.core.hook_targets import resolve
 
 pytestmark = [pytest.mark.system("micromamba"), pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(1200)]
-IN_CI = (OLDEST,)  # tests/null_gpu runs a job on the newest, and all other tests use the pinned one
+IN_CI = (OLDEST,)  # all other tests use the pinned one, which is the newest
 ONE_RANK = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 EACH_RELEASE = pytest.mark.parametrize(
     "release", [one if one in IN_CI else pytest.param(one, marks=pytest.mark.long) for one in RELEASES]

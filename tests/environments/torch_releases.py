@@ -1,6 +1,5 @@
 """Installs each supported minor version of torch in the tests' cache, as a CPU build wherever there is one."""
 
-import subprocess
 import sys
 from importlib.metadata import version as installed_version
 from pathlib import Path
@@ -8,6 +7,7 @@ from pathlib import Path
 from packaging.version import Version
 from tests.null_gpu import build
 from tests.support.build_cache import cached, installed
+from tests.support.older_python import conda_python
 
 from zrun.core.hooks.table import SUPPORTED
 
@@ -27,16 +27,6 @@ _CONDA = {
 }
 
 
-def conda_python(name, packages):
-    """Return the interpreter of an environment with these packages of conda-forge."""
-
-    def install(folder):
-        command = ["micromamba", "create", "-qy", "-p", folder / "env", "-c", "conda-forge", *packages]
-        subprocess.run(command, check=True)
-
-    return cached(name, [], install, facts=packages) / "env/bin/python"
-
-
 def python_with(release):
     """Return an interpreter, and the folders for PYTHONPATH with which it imports this release of torch."""
     if release == PINNED:
@@ -45,5 +35,14 @@ def python_with(release):
         return Path(sys.executable), [build.packages(NEWEST)]
     if release in _CONDA:
         return conda_python(f"conda-torch-{release}", _CONDA[release]), []
-    wheel = installed(f"torch-{release}", Path(__file__).with_name(f"torch-{release}.txt"))
-    return Path(sys.executable), [wheel, build.packages(NEWEST)]  # for NVIDIA's libraries, which it only has to load
+    if release == build.OLD_BACKEND:
+        return Path(sys.executable), [build.packages(release), _nvidia_libraries()]
+    python, _ = python_with("2.10")  # the remaining wheels have no build for the newest Python
+    wheel = installed(f"torch-{release}", Path(__file__).with_name(f"torch-{release}.txt"), python=python)
+    return python, [wheel, _nvidia_libraries()]
+
+
+def _nvidia_libraries():
+    """A folder with only those of the newest torch. They suit every Python, and an older torch only has to load them."""
+    libraries = build.site_of(NEWEST) / "nvidia"
+    return cached("nvidia", [], lambda folder: (folder / "nvidia").symlink_to(libraries), facts=[libraries])

@@ -1,29 +1,47 @@
-"""Installs a CUDA build of torch in the tests' cache, and compiles the null GPU for it.
+"""Compiles the null GPU for a CUDA build of torch, which it installs in the tests' cache unless this environment has it.
 
-`python -m tests.null_gpu.build [--compute] [VERSION]` does both, and prints the shell commands that select them.
+`python -m tests.null_gpu.build [--compute] [VERSION]` does that, and prints the shell commands that select them.
 """
 
 import argparse
 import functools
+import importlib.metadata
 import os
 import re
 import shlex
 import subprocess
 from pathlib import Path
 
-from tests.support.build_cache import cached, installed
+from tests.support.build_cache import cached, installed, read_pins
 
 HERE = Path(__file__).resolve().parent
-NEWEST, OLD_BACKEND = "2.16", "2.14"
+NEWEST, OLD_BACKEND = "2.16", "2.15"
 
 _REPLACED = re.compile(r"cuda[A-Z]|cublas|nccl")
 _KEPT = re.compile(r"GetError(String|Name)|GetVersion")
 """These need no GPU, so the real libraries answer."""
 
 
+def _requirements(version):
+    return HERE / f"requirements-{version}.txt"
+
+
+@functools.cache
+def _at_hand(version):
+    """The pinned packages that this environment provides: none, unless it has the same CUDA build of torch."""
+    pins = read_pins(_requirements(version))
+    found = [name for name in pins if any(importlib.metadata.distributions(name=name))]
+    return found if "nvidia-nccl-cu13" in found and importlib.metadata.version("torch") == pins["torch"] else []
+
+
 def packages(version):
-    """A folder for PYTHONPATH, with torch and NVIDIA's libraries (5 GB). All others come from this environment."""
-    return installed(f"torch-{version}", HERE / f"requirements-{version}.txt")
+    """A folder for PYTHONPATH, with what this environment lacks of torch and NVIDIA's libraries (up to 5 GB)."""
+    return installed(f"torch-{version}", _requirements(version), without=_at_hand(version))
+
+
+def site_of(version):
+    """The folder that has this torch. That of the newest also has NVIDIA's libraries."""
+    return Path(importlib.metadata.distribution("torch").locate_file("")) if _at_hand(version) else packages(version)
 
 
 def _symbols(option, *files):
@@ -32,10 +50,10 @@ def _symbols(option, *files):
 
 
 def library(version):
-    site = packages(version)
+    site, headers = site_of(version), (site_of(NEWEST), packages(NEWEST))
 
     def compile_into(folder):
-        includes = [f"-I{site}/nvidia/{name}/include" for name in ("cu13", "nccl")]
+        includes = [f"-I{top}/nvidia/{name}/include" for top in headers for name in ("cu13", "nccl")]
         sources = "".join(f'#include "{source}"\n' for source in sorted(HERE.glob("library/*.cpp")))
         compiler = ["g++", "-std=gnu++20", "-fPIC", "-Wno-subobject-linkage", *includes]
         subprocess.run([*compiler, "-c", "-xc++", "-", "-o", "own.o"], input=sources, text=True, cwd=folder, check=True)
@@ -48,14 +66,16 @@ def library(version):
         (folder / "stubs.cpp").write_text("".join(f'extern "C" int {name}() {{ return 0; }}\n' for name in stubs))
         subprocess.run([*link, "stubs.cpp"], cwd=folder, check=True)
 
-    sources = [Path(__file__), HERE / f"requirements-{version}.txt", *sorted(HERE.glob("library/*"))]
+    sources = [Path(__file__), *sorted(HERE.glob("requirements-*.txt")), *sorted(HERE.glob("library/*"))]
     return cached(f"null-gpu-{version}", sources, compile_into) / "libcuda.so.1"
 
 
 @functools.cache
 def variables(version=NEWEST):
     """The environment variables that put a process of this Python on the null GPU."""
-    return {"PYTHONPATH": f"{packages(version)}{os.pathsep}{HERE.parents[1]}", "LD_PRELOAD": str(library(version))}
+    folders = dict.fromkeys([packages(version), packages(NEWEST), HERE.parents[1]])
+    env = {"PYTHONPATH": os.pathsep.join(map(str, folders)), "LD_PRELOAD": str(library(version))}
+    return env | {"TORCH_DIST_USE_NCCL2": "0"} if version == OLD_BACKEND else env
 
 
 def computing_variables(version=NEWEST):

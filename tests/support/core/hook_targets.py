@@ -5,7 +5,7 @@ import subprocess
 
 from packaging.specifiers import SpecifierSet
 from packaging.version import Version
-from tests.environments.torch_releases import conda_python
+from tests.support.older_python import conda_python
 from tests.support.repository import ROOT
 
 from zrun.core.hooks.table import SUPPORTED
