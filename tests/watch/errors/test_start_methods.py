@@ -124,6 +124,25 @@ def test_a_worker_gets_the_hooks_and_keeps_a_search_path_that_lacks_zrun(stage):
     assert stage.run(stage.script(script)) == 0, stage.story()
 
 
+LEAVES_ITS_LOOP = """
+import gc, multiprocessing, sys, torch
+
+def peek():
+    for _ in torch.utils.data.DataLoader(range(100), num_workers=1, multiprocessing_context=sys.argv[1]):
+        break
+
+if __name__ == "__main__":
+    gc.disable()
+    peek()
+    assert multiprocessing.active_children() == []
+"""
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_the_workers_end_with_their_loop_and_not_at_a_garbage_collection(stage, method):
+    assert stage.run(stage.script(LEAVES_ITS_LOOP), method) == 0, stage.story()
+
+
 # The import of the script
 
 IMPORTED_AGAIN = """

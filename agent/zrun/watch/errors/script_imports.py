@@ -139,8 +139,9 @@ def _place_in_script() -> tuple[str, int] | None:
     # multiprocessing imports no package's `__main__.py`.
     if file is None or Path(file).name == "__main__.py":
         return None
-    innermost = sys._current_frames()[threading.main_thread().ident or 0]  # noqa: SLF001 - documented
-    lines = [line for frame, line in traceback.walk_stack(innermost) if frame.f_globals is vars(main)]
+    # The innermost frame may be this one. In a variable, it would form a cycle that keeps the loader's workers alive.
+    stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident or 0])  # noqa: SLF001 - documented
+    lines = [line for frame, line in stack if frame.f_globals is vars(main)]
     return (file, lines[-1]) if lines else None
 
 
