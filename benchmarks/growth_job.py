@@ -95,7 +95,8 @@ def main() -> None:
         torch.cuda.set_per_process_memory_fraction(900 * MIB / torch.cuda.get_device_properties(0).total_memory)
     model = torch.nn.Linear(8, 1).to(DEVICE)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    loader = DataLoader(Rows(), batch_size=4, num_workers=1)
+    # Only a forked worker shares pages with its rank, as `copy-on-write` needs.
+    loader = DataLoader(Rows(), batch_size=4, num_workers=1, multiprocessing_context="fork")
     if KIND == "address-space":
         size = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
         resource.setrlimit(resource.RLIMIT_AS, (size + 1000 * MIB, resource.RLIM_INFINITY))

@@ -54,7 +54,7 @@ def stall(model):
         torch.cuda._sleep(10**13)  # noqa: SLF001 - a kernel that never ends
     elif CASE == "loader":
         # The second worker is idle. It wakes up regularly, and has inherited NCCL's sockets.
-        list(torch.utils.data.DataLoader(LockedRows(), num_workers=2))
+        list(torch.utils.data.DataLoader(LockedRows(), num_workers=2, multiprocessing_context="fork"))
     elif CASE == "save":
         mark()
         with os.fdopen(os.pipe()[1], "wb") as full_pipe:

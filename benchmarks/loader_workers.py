@@ -39,7 +39,8 @@ def cpu_seconds(who: int) -> float:
 
 def read(batches: int, *, followed: bool) -> list[float]:
     """Return the milliseconds per batch in the rank and in the worker."""
-    loader: DataLoader[Any] = DataLoader(Noise(batches), num_workers=1, collate_fn=list)
+    # RUSAGE_CHILDREN would miss the child of a fork server.
+    loader: DataLoader[Any] = DataLoader(Noise(batches), num_workers=1, collate_fn=list, multiprocessing_context="fork")
     if followed and (follower := get_follower()) is not None:
         follower.follow(loader)
     before = {who: cpu_seconds(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)}

@@ -55,6 +55,7 @@ arguments = TrainingArguments(
     bf16=True,
     per_device_train_batch_size=1,
     dataloader_num_workers=1,
+    dataloader_multiprocessing_context="fork",  # a fork server's imports would not shrink with the model's time
     disable_tqdm=True,
     report_to="none",
     fsdp=True,

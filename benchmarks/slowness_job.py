@@ -114,7 +114,8 @@ def train_by_hand():
     model = Model()
     parallel = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    options = {"num_workers": 1, "worker_init_fn": start_slowly} if FAULT == "slow-workers" else {}
+    slow_workers = {"num_workers": 1, "worker_init_fn": start_slowly, "multiprocessing_context": "fork"}
+    options = slow_workers if FAULT == "slow-workers" else {}
     loader = DataLoader(Samples(), sampler=torch.utils.data.DistributedSampler(Samples()), **options)
 
     def train_epoch(batches):
