@@ -62,7 +62,8 @@ def fit():
     trainer = lightning.Trainer(
         max_steps=STEPS, accelerator="cpu", num_nodes=nodes, devices=SIZE // nodes, enable_progress_bar=False
     )
-    trainer.fit(Model(), torch.utils.data.DataLoader(data, batch_size=1, num_workers=1))
+    # A worker that imported this script would count as a start.
+    trainer.fit(Model(), torch.utils.data.DataLoader(data, batch_size=1, num_workers=1, multiprocessing_context="fork"))
 
 
 def loop():

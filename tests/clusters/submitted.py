@@ -47,9 +47,10 @@ class Training(submitit.helpers.Checkpointable):
         return train(has_faults=True)
 
 
-if "RANK" in os.environ:
-    train(has_faults=False)
-else:
-    executor = submitit.AutoExecutor("logs", slurm_python="zrun python")
-    executor.update_parameters(nodes=2, tasks_per_node=1, timeout_min=240, slurm_signal_delay_s=600)
-    print(executor.submit(Training()).job_id)
+if __name__ == "__main__":
+    if "RANK" in os.environ:
+        train(has_faults=False)
+    else:
+        executor = submitit.AutoExecutor("logs", slurm_python="zrun python")
+        executor.update_parameters(nodes=2, tasks_per_node=1, timeout_min=240, slurm_signal_delay_s=600)
+        print(executor.submit(Training()).job_id)

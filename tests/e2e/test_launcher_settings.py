@@ -115,8 +115,8 @@ if __name__ == "__main__":
         variables = [os.environ | {"RANK": str(index), "WORLD_SIZE": "2"} for index in range(2)]
         for child in [subprocess.Popen([sys.executable, __file__, "child", own[2]], env=one) for one in variables]:
             child.wait()
-    elif how == "process":
-        workers = [multiprocessing.Process(target=work, args=(index, *own)) for index in range(2)]
+    elif how in ("fork", "forkserver"):
+        workers = [multiprocessing.get_context(how).Process(target=work, args=(index, *own)) for index in range(2)]
         [worker.start() for worker in workers], [worker.join() for worker in workers]
     else:
         place = {"spawn": own, "helpers": (0, 0, "none"), "shared": (2 * rank, 4, "store")}[how]
@@ -124,7 +124,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("how", ["spawn", "process", "popen"])
+@pytest.mark.parametrize("how", ["spawn", "fork", "forkserver", "popen"])
 def test_a_script_that_spawns_its_own_group_does_not_train_once_per_rank(folder, how):
     folder.write("workers.py", WORKERS)
     output = folder.ends("--nproc-per-node", "2", "workers.py", how, status=100)

@@ -166,12 +166,12 @@ if os.path.exists("last.pt"):
     seen = saved["seen"]
 done = len(seen["shuffled"])
 
-shuffled = data.DataLoader(range(48), 4, shuffle=True, num_workers=1)
+shuffled = data.DataLoader(range(48), 4, shuffle=True, num_workers=1, multiprocessing_context="fork")
 weighted = data.DataLoader(range(10**5), 4, sampler=data.WeightedRandomSampler([1] * 10**5, 48))
 next(iter(weighted))
 print("SPLIT", torch.randperm(20).tolist(), flush=True)
 
-random_batches = zip(weighted, data.DataLoader(Offsets(), 4, num_workers=1))
+random_batches = zip(weighted, data.DataLoader(Offsets(), 4, num_workers=1, multiprocessing_context="fork"))
 for step, batch in enumerate(shuffled, 1):
     if step <= done:
         continue

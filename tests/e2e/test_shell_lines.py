@@ -16,7 +16,7 @@ import os, sys, time, torch
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.Adam(model.parameters())
-loader = torch.utils.data.DataLoader(torch.randn(400, 4), batch_size=2, num_workers=1)
+loader = torch.utils.data.DataLoader(torch.randn(400, 4), batch_size=2, num_workers=1, multiprocessing_context="fork")
 
 def update(batch):
     optimizer.zero_grad()

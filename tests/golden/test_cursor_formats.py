@@ -17,6 +17,8 @@ from zrun.state.loaders.cursor import Cursor
 from zrun.state.marks import packing
 from zrun.state.session.stream_pass import StreamPass
 
+pytestmark = pytest.mark.forks
+
 __all__ = ["risks", "said"]
 
 FOLDER = Path(__file__).with_name("cursor-1")

@@ -1,6 +1,7 @@
 """A job that failed under an earlier release is understood from its records, and resumes once its bug is fixed."""
 
 import json
+import os
 from pathlib import Path
 from unittest.mock import MagicMock, patch
 
@@ -145,10 +146,18 @@ def test_a_loop_that_took_no_state_is_known_with_the_reason(ledger):
         assert "does not continue at a checkpoint's step" in state_sequence.earlier_obstacle()
 
 
+def default_to_fork(job, site):
+    """Give the job the start method of the Python with which the archive was recorded."""
+    (site / "sitecustomize.py").write_text("import multiprocessing\nmultiprocessing.set_start_method('fork')\n")
+    job.env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(site), job.env.get("PYTHONPATH")]))
+
+
 @each_archive(starts_job=True)
-def test_the_job_resumes_and_ends_like_an_undisturbed_one(make_job, archive, monkeypatch):  # noqa: F811
+def test_the_job_resumes_and_ends_like_an_undisturbed_one(make_job, archive, monkeypatch, tmp_path_factory):  # noqa: F811
     job = make_job("unused.py", env={"GOLDEN_TOKEN": "a-newer-secret"})
     runs.unpack(archive, job.folder)
+    if name_of(archive) == "stream":  # its script has loader workers and no `__main__` guard
+        default_to_fork(job, tmp_path_factory.mktemp("site"))
     before = job.verdict
     monkeypatch.setenv("XDG_STATE_HOME", job.env["XDG_STATE_HOME"])
     registry.register(before["job"], "golden", job.run_dir)

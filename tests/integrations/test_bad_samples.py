@@ -54,8 +54,8 @@ def test_a_sample_of_another_shape_is_named_only_if_it_is_the_only_one_among_sev
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_the_sample_is_found_if_the_workers_are_not_forked(tmp_path, method):
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_the_sample_is_found_however_the_workers_are_started(tmp_path, method):
     read = run_loops(tmp_path, method)[0][method]
     assert (read["source"], read["index"], read["is_training"]) == ("Rows/12", 5, True)
 
@@ -97,6 +97,7 @@ class Rows:
 def open_rows(_):
     get_worker_info().dataset.width = 1
 
+torch.multiprocessing.set_start_method("fork")
 rows, workers = Rows(), {workers}
 if workers:
     rows.width = None

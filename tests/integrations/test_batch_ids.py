@@ -132,7 +132,7 @@ class Rows:
         return torch.tensor([float(index)])
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters())
-for batch in torch.utils.data.DataLoader(Rows(), 4, num_workers=1):
+for batch in torch.utils.data.DataLoader(Rows(), 4, num_workers=1, multiprocessing_context="fork"):
     model(batch).sum().backward()
     optimizer.step()
     print("trained on", *batch.int().flatten().tolist())

@@ -153,7 +153,7 @@ UNSAVABLE = {
     "iterator": (itertools.count, next),
     "queue": (queue.Queue, lambda one: one.put(1)),
     "array": (lambda: array.array("i", [0]), lambda one: one.append(1)),
-    "shared value": (lambda: multiprocessing.Value("i", 0), lambda one: setattr(one, "value", 1)),
+    "shared value": (lambda: multiprocessing.get_context("fork").Value("i", 0), lambda one: setattr(one, "value", 1)),
     "closure": (counting, lambda one: one()),
     "too many objects": (lambda: [Slotted() for _ in range(5000)], lambda all_: setattr(all_[0], "count", 1)),
 }

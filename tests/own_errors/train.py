@@ -132,6 +132,7 @@ def train_with_lightning(model, rows):
 
 
 def main():
+    torch.multiprocessing.set_start_method("fork")  # the workers inherit the planted defect
     reach("set-up")
     torch.manual_seed(0)
     model = Model()

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, dataloader
 from zrun.watch.errors import samples
 
 __all__ = ["install", "rank"]
-pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+pytestmark = pytest.mark.forks
 DEFAULT = ("data-loader", "bad-samples", "read-times", "batch-ids", "failing-sample")
 
 

@@ -53,6 +53,7 @@ def test_named_settings_count_although_python_does_not_open_them(job):
     job.stops("settings.yaml was edited")
 
 
+@pytest.mark.forks
 def test_a_forked_worker_adds_to_the_record(job):
     job.start()
     worker = multiprocessing.get_context("fork").Process(target=use, args=["model.py"])

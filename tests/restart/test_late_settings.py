@@ -102,6 +102,7 @@ def test_a_helpers_output_and_a_file_that_is_used_up_are_no_inputs(job):
     job.restarts()
 
 
+@pytest.mark.forks
 def test_a_later_epochs_worker_records_no_samples(job):
     job.start()
     job.steps.append(1)

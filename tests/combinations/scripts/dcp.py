@@ -43,31 +43,32 @@ def resume(path):
     return state["step"]
 
 
-torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-dist.init_process_group("nccl")
-model = recipe.wrap(recipe.load_model().cuda())
-optimizer = recipe.make_optimizer(model)
-scheduler = recipe.make_scheduler(optimizer, recipe.EPOCHS * EPOCH_STEPS)
-data = recipe.load_data()
+if __name__ == "__main__":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    model = recipe.wrap(recipe.load_model().cuda())
+    optimizer = recipe.make_optimizer(model)
+    scheduler = recipe.make_scheduler(optimizer, recipe.EPOCHS * EPOCH_STEPS)
+    data = recipe.load_data()
 
-step = 0
-if options.resume:
-    step = resume(options.resume)
+    step = 0
+    if options.resume:
+        step = resume(options.resume)
 
-for epoch in range(step // EPOCH_STEPS, recipe.EPOCHS):
-    for batch in itertools.islice(read_epoch(epoch), step % EPOCH_STEPS, None):
-        step += 1
-        torch.manual_seed(step * recipe.WORLD + recipe.RANK)
-        tokens = batch.cuda()
-        witness.begins(step, tokens, optimizer)
-        model(input_ids=tokens, labels=tokens).loss.backward()
-        optimizer.step()
-        witness.completes(step)
-        scheduler.step()
-        optimizer.zero_grad()
+    for epoch in range(step // EPOCH_STEPS, recipe.EPOCHS):
+        for batch in itertools.islice(read_epoch(epoch), step % EPOCH_STEPS, None):
+            step += 1
+            torch.manual_seed(step * recipe.WORLD + recipe.RANK)
+            tokens = batch.cuda()
+            witness.begins(step, tokens, optimizer)
+            model(input_ids=tokens, labels=tokens).loss.backward()
+            optimizer.step()
+            witness.completes(step)
+            scheduler.step()
+            optimizer.zero_grad()
 
-        if step % options.save_steps == 0:
-            dcp.save(collect_state(step), checkpoint_id=f"output/step-{step}")
+            if step % options.save_steps == 0:
+                dcp.save(collect_state(step), checkpoint_id=f"output/step-{step}")
 
-witness.finishes(model)
-dist.destroy_process_group()
+    witness.finishes(model)
+    dist.destroy_process_group()

@@ -57,16 +57,17 @@ def make_loader():
     return DataLoader(data, recipe.DEVICE_BATCH, shuffle, num_workers=recipe.WORKERS, collate_fn=recipe.collate)
 
 
-model = Model()
-devices = int(os.environ["LOCAL_WORLD_SIZE"])
-save_epochs = options.save_steps * recipe.GLOBAL_BATCH // recipe.SAMPLES
-trainer = lightning.Trainer(
-    max_epochs=recipe.EPOCHS,
-    strategy=make_strategy(model),
-    precision="bf16-true" if options.weights == "bf16" else "32-true",
-    devices=devices,
-    num_nodes=recipe.WORLD // devices,
-    callbacks=[ModelCheckpoint(every_n_epochs=save_epochs)],
-    enable_progress_bar=False,
-)
-trainer.fit(model, make_loader())
+if __name__ == "__main__":
+    model = Model()
+    devices = int(os.environ["LOCAL_WORLD_SIZE"])
+    save_epochs = options.save_steps * recipe.GLOBAL_BATCH // recipe.SAMPLES
+    trainer = lightning.Trainer(
+        max_epochs=recipe.EPOCHS,
+        strategy=make_strategy(model),
+        precision="bf16-true" if options.weights == "bf16" else "32-true",
+        devices=devices,
+        num_nodes=recipe.WORLD // devices,
+        callbacks=[ModelCheckpoint(every_n_epochs=save_epochs)],
+        enable_progress_bar=False,
+    )
+    trainer.fit(model, make_loader())

@@ -18,31 +18,32 @@ class Record(TrainerCallback):
         witness.completes(state.global_step + 1)
 
 
-options = recipe.options
-if recipe.USES_ZERO:
-    settings = {"deepspeed": recipe.zero_config("auto")}
-elif options.sharding == "ddp":
-    settings = {"ddp_find_unused_parameters": False}
-else:
-    settings = {"fsdp": True, "fsdp_config": {"version": int(options.sharding.removeprefix("fsdp"))}}
-if options.data == "stream":
-    settings["max_steps"] = recipe.total_steps(recipe.DEVICE_BATCH * recipe.WORLD)
+if __name__ == "__main__":
+    options = recipe.options
+    if recipe.USES_ZERO:
+        settings = {"deepspeed": recipe.zero_config("auto")}
+    elif options.sharding == "ddp":
+        settings = {"ddp_find_unused_parameters": False}
+    else:
+        settings = {"fsdp": True, "fsdp_config": {"version": int(options.sharding.removeprefix("fsdp"))}}
+    if options.data == "stream":
+        settings["max_steps"] = recipe.total_steps(recipe.DEVICE_BATCH * recipe.WORLD)
 
-arguments = TrainingArguments(
-    "output",
-    num_train_epochs=recipe.EPOCHS,
-    per_device_train_batch_size=recipe.DEVICE_BATCH,
-    learning_rate=recipe.RATE,
-    bf16=options.weights == "bf16",
-    dataloader_num_workers=recipe.WORKERS,
-    save_steps=options.save_steps,
-    disable_tqdm=True,
-    report_to="none",
-    **settings,
-)
-trainer = RecordingTrainer(
-    recipe.load_model(), arguments, recipe.collate, train_dataset=recipe.load_data(), callbacks=[Record()]
-)
-trainer.train()
-witness.finishes(trainer.model_wrapped)
-torch.distributed.destroy_process_group()
+    arguments = TrainingArguments(
+        "output",
+        num_train_epochs=recipe.EPOCHS,
+        per_device_train_batch_size=recipe.DEVICE_BATCH,
+        learning_rate=recipe.RATE,
+        bf16=options.weights == "bf16",
+        dataloader_num_workers=recipe.WORKERS,
+        save_steps=options.save_steps,
+        disable_tqdm=True,
+        report_to="none",
+        **settings,
+    )
+    trainer = RecordingTrainer(
+        recipe.load_model(), arguments, recipe.collate, train_dataset=recipe.load_data(), callbacks=[Record()]
+    )
+    trainer.train()
+    witness.finishes(trainer.model_wrapped)
+    torch.distributed.destroy_process_group()

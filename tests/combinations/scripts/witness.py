@@ -7,6 +7,7 @@ attempt waits in EVENT_STEP until `.order` says how to go on. So an event falls 
 import functools
 import hashlib
 import json
+import multiprocessing
 import os
 import signal
 import time
@@ -28,7 +29,9 @@ def _open_record():
     return Path("records", f"{_ATTEMPT}-{_RANK}.jsonl").open("x", buffering=1)
 
 
-if "SLURM_PROCID" not in os.environ:  # a task of srun runs its imports twice, and any other rank must not
+_IS_FORK_SERVER = getattr(multiprocessing.current_process(), "_inheriting", False)
+# A task of srun runs its imports twice, and any other rank must not.
+if "SLURM_PROCID" not in os.environ and not _IS_FORK_SERVER:
     _open_record()
 
 

@@ -109,7 +109,7 @@ class Squares(torch.utils.data.Dataset[int]):
 
 
 def loader_worker_killed() -> None:
-    for _ in torch.utils.data.DataLoader(Squares(), num_workers=1):
+    for _ in torch.utils.data.DataLoader(Squares(), num_workers=1, multiprocessing_context="fork"):
         pass
 
 

@@ -64,7 +64,8 @@ def with_loop(model, rows):
     torch.save(model.state_dict(), "model.pt")
 
 
-torch.manual_seed(0)
-model = Model(8, 1)
-globals()[f"with_{sys.argv[1]}"](model, torch.randn(40, 8))
-sys.stdout.write(f"weights {model.weight.tolist()}\n")
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    model = Model(8, 1)
+    globals()[f"with_{sys.argv[1]}"](model, torch.randn(40, 8))
+    sys.stdout.write(f"weights {model.weight.tolist()}\n")

@@ -30,18 +30,19 @@ class Rows(torch.utils.data.Dataset):
         return {"x": torch.full((8,), index / 200), "labels": torch.tensor(index / 200)}
 
 
-set_seed(0)
-arguments = TrainingArguments(
-    "out" if "deadlock" in sys.argv else "reference",
-    use_cpu=True,
-    ddp_backend="gloo",
-    max_steps=70,
-    save_steps=20,
-    learning_rate=0.01,
-    per_device_train_batch_size=1,
-    dataloader_num_workers=1,
-    disable_tqdm=True,
-)
-model = Net(8, 1)
-Trainer(model, arguments, train_dataset=Rows()).train()
-print("result", model.weight.tolist())
+if __name__ == "__main__":
+    set_seed(0)
+    arguments = TrainingArguments(
+        "out" if "deadlock" in sys.argv else "reference",
+        use_cpu=True,
+        ddp_backend="gloo",
+        max_steps=70,
+        save_steps=20,
+        learning_rate=0.01,
+        per_device_train_batch_size=1,
+        dataloader_num_workers=1,
+        disable_tqdm=True,
+    )
+    model = Net(8, 1)
+    Trainer(model, arguments, train_dataset=Rows()).train()
+    print("result", model.weight.tolist())

@@ -80,9 +80,9 @@ def main():
 
     use_file_system(None)
     torch.zeros(1).share_memory_()
-    samples = Samples(multiprocessing.Manager().dict(value=1.0))
     streams = []
     for method, persistent in (("fork", False), ("fork", True), ("spawn", True), ("forkserver", True)):
+        samples = Samples(multiprocessing.get_context(method).Manager().dict(value=1.0))
         options = {"multiprocessing_context": method, "persistent_workers": persistent}
         loader = DataLoader(samples, num_workers=1, prefetch_factor=1, worker_init_fn=use_file_system, **options)
         streams.append(itertools.chain.from_iterable(itertools.repeat(loader)))

@@ -112,11 +112,11 @@ def broken_pipe() -> None:
 
 
 def loader_killed() -> None:
-    list(torch.utils.data.DataLoader(Numbers(), num_workers=1))
+    list(torch.utils.data.DataLoader(Numbers(), num_workers=1, multiprocessing_context="fork"))
 
 
 def loader_raises() -> None:
-    list(torch.utils.data.DataLoader(Numbers(), num_workers=1))
+    list(torch.utils.data.DataLoader(Numbers(), num_workers=1, multiprocessing_context="fork"))
 
 
 def all_the_same() -> None:

@@ -21,8 +21,9 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 RANK = int(os.environ["RANK"])
 WORLD = int(os.environ["WORLD_SIZE"])
 PERSISTENT = "persistent" in sys.argv
-CONTEXT = "spawn" if "spawn" in sys.argv else None
-WORKERS = 1 if CONTEXT else 2
+CONTEXT = "spawn" if "spawn" in sys.argv else "fork"
+"""Lightning's start method. Trainer has the default one."""
+WORKERS = 1 if CONTEXT == "spawn" else 2
 EPOCHS = 4
 
 

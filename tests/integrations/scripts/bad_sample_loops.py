@@ -168,6 +168,6 @@ if __name__ == "__main__":
             "one of two": read(DataLoader(Ragged([5]), 2), trains=True),
             "two of four": read(DataLoader(Ragged([5, 6]), 4), trains=True),
         }
-    for method in {"spawn", "forkserver"}.intersection(sys.argv):
+    for method in {"fork", "spawn", "forkserver"}.intersection(sys.argv):
         seen[method] = read(DataLoader(rows, 4, num_workers=1, multiprocessing_context=method), trains=True)
     Path("seen.json").write_text(json.dumps(seen))

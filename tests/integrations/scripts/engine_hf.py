@@ -240,8 +240,9 @@ def train(case):
     Path(f"history.{case}.{RANK}").write_text(json.dumps(logs))
 
 
-for name in sys.argv[1:]:
-    if os.environ.get("REPEAT") or not Path(f"done.{name}").exists():
-        train(name)
-        torch.distributed.barrier() if WORLD > 1 else None
-        Path(f"done.{name}").touch()
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        if os.environ.get("REPEAT") or not Path(f"done.{name}").exists():
+            train(name)
+            torch.distributed.barrier() if WORLD > 1 else None
+            Path(f"done.{name}").touch()

@@ -44,4 +44,5 @@ saves = lightning.pytorch.callbacks.ModelCheckpoint(every_n_train_steps=20)
 trainer = lightning.Trainer(
     accelerator="cpu", devices=2, max_steps=55, logger=False, enable_progress_bar=False, callbacks=[saves]
 )
-trainer.fit(Model(), DataLoader(Rows(), num_workers=2), ckpt_path=checkpoint)
+# The workers read the variables that they inherit.
+trainer.fit(Model(), DataLoader(Rows(), num_workers=2, multiprocessing_context="fork"), ckpt_path=checkpoint)

@@ -121,21 +121,22 @@ def with_plain_loop():
             break
 
 
-torch.manual_seed(0)
-match sys.argv[1]:
-    case "transformers":
-        with_transformers()
-    case "lightning":
-        with_lightning(max_steps=STEPS)
-    case "lightning-checkpoint":
-        with_lightning(max_steps=STEPS, save_steps=10)
-    case "lightning-own-offset":
-        with_lightning(max_steps=STEPS, save_steps=10, has_offset=True)
-    case "lightning-own-resume":
-        with_lightning(max_steps=STEPS, save_steps=20, resumes=True)
-    case "lightning-epoch":
-        with_lightning(rows=STEPS, max_epochs=1)
-    case "session":
-        with_session()
-    case "plain":
-        with_plain_loop()
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    match sys.argv[1]:
+        case "transformers":
+            with_transformers()
+        case "lightning":
+            with_lightning(max_steps=STEPS)
+        case "lightning-checkpoint":
+            with_lightning(max_steps=STEPS, save_steps=10)
+        case "lightning-own-offset":
+            with_lightning(max_steps=STEPS, save_steps=10, has_offset=True)
+        case "lightning-own-resume":
+            with_lightning(max_steps=STEPS, save_steps=20, resumes=True)
+        case "lightning-epoch":
+            with_lightning(rows=STEPS, max_epochs=1)
+        case "session":
+            with_session()
+        case "plain":
+            with_plain_loop()

@@ -167,5 +167,6 @@ def with_session():
                     take_step(batch)
 
 
-torch.manual_seed(0)
-{"trainer": with_trainer, "lightning": with_lightning, "session": with_session}[options.loop]()
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    {"trainer": with_trainer, "lightning": with_lightning, "session": with_session}[options.loop]()

@@ -74,4 +74,4 @@ def with_own_loop(loader):
 
 
 run_loop = with_lightning if sys.argv[1] == "lightning" else with_own_loop
-run_loop(DataLoader(torch.rand(STEPS, 1), num_workers=1))
+run_loop(DataLoader(torch.rand(STEPS, 1), num_workers=1, multiprocessing_context="fork"))

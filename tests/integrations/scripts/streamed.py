@@ -129,6 +129,7 @@ def with_lightning(case):
     trainer.fit(Model(), make_loader(case))
 
 
+torch.multiprocessing.set_start_method("fork")  # the stream's lambda cannot be pickled
 for name in sys.argv[2:]:
     torch.manual_seed(0)
     {"transformers": with_transformers, "lightning": with_lightning}[sys.argv[1]](name)

@@ -78,7 +78,9 @@ with torch.cuda.device(device):
         train_step()
 
 seen = {}
-with Session(model=model, optimizer=optimizer, data=DataLoader(Probe(), num_workers=1)) as run:
+with Session(
+    model=model, optimizer=optimizer, data=DataLoader(Probe(), num_workers=1, multiprocessing_context="fork")
+) as run:
     for inherited, buffers in run.steps(total=STEPS):
         seen.setdefault("first step", run.step)
         if first_attempt and run.step == KILLED_AT:

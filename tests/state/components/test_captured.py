@@ -142,6 +142,7 @@ class Seekable:
 SAMPLERS = {"weighted": lambda w: WeightedRandomSampler(w, 12), "own": lambda _: OwnGenerator(), "seekable": Seekable}
 
 
+@pytest.mark.forks
 @pytest.mark.parametrize(("workers", "saved_at"), [(0, 4), (0, 6), (1, 7)])
 @pytest.mark.parametrize("kind", SAMPLERS)
 def test_a_changing_sampler_resumes_in_the_same_order(tmp_path, kind, workers, saved_at):

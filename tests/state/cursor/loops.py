@@ -14,7 +14,7 @@ from zrun.state.components import rng
 from zrun.state.loaders.cursor import Cursor
 from zrun.state.loaders.reading import EpochReader
 
-loads = multiprocessing.Value("i", 0)
+loads = multiprocessing.get_context("fork").Value("i", 0)
 """The samples that the last attempt and its workers have loaded."""
 
 

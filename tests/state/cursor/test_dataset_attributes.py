@@ -79,6 +79,7 @@ def test_the_batches_are_those_of_an_uninterrupted_run(create, left_out, said):
     assert (missing(), said.risks) == (left_out, [])
 
 
+@pytest.mark.forks
 def test_a_counter_in_workers_is_listed_before_any_resume():
     attempt(partial(DataLoader, OwnCursor(), num_workers=1), stop=(0, 5))
     assert missing() == ["OwnCursor.cursor in the loader's workers"]

@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from zrun.state.loaders.outcome import Quality, SeekOutcome
 from zrun.state.loaders.resampling import NOT_READ_AGAIN, has_declared_end, has_position
 
+pytestmark = pytest.mark.forks
+
 REPORT = (NOT_READ_AGAIN.risk, NOT_READ_AGAIN.what)
 unseeded = random.SystemRandom().random
 

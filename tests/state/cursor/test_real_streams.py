@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 from zrun.state.loaders import outcome
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.filterwarnings("ignore")]
 
 STOPS = [(0, 2), (0, 25), (0, 41), (1, 30)]
 WORKERS = {"none": {}, "two": {"num_workers": 2}, "persistent": {"num_workers": 2, "persistent_workers": True}}

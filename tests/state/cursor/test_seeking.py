@@ -21,7 +21,7 @@ from zrun.state.marks import packing, track
 from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import training_of
 
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
 
 WORKERS = {"none": {}, "three": {"num_workers": 3}, "persistent": {"num_workers": 3, "persistent_workers": True}}
 each_kind_of_workers = pytest.mark.parametrize(

@@ -19,6 +19,8 @@ from zrun.core.errors import UsageError
 from zrun.formats.batches.index import BatchIndex
 from zrun.state.data.loader import Loader
 
+pytestmark = pytest.mark.forks
+
 
 class Noisy(Dataset[torch.Tensor]):
     """Draws from all three generators, as augmentation does."""

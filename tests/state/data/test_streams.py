@@ -18,6 +18,8 @@ from zrun.formats.batches.index import BatchIndex, DataFacts
 from zrun.state.data.loader import Loader
 from zrun.state.data.shares import Share
 
+pytestmark = pytest.mark.forks
+
 
 class Stream:
     """Epoch e has lengths[e % …] samples; sample = 1000 * epoch + position. `bad` raises when it is read."""

@@ -50,6 +50,7 @@ def test_there_is_one_instance_per_process(seeded: BatchSeeder) -> None:
     assert get_seeder() is seeded
 
 
+@pytest.mark.forks
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_batch_draws_the_same_whatever_was_drawn_and_read_before(seeded: BatchSeeder, workers: int) -> None:
     loader: Any = DataLoader(Noisy(), batch_size=3, num_workers=workers)

@@ -25,7 +25,7 @@ from zrun.watch.rank.context import current_rank
 from zrun.watch.steps.training import StepSource, training_of
 
 __all__ = ["install", "risks"]
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:This DataLoader will create")]
 
 LONG = pytest.mark.long
 BATCHES = 11

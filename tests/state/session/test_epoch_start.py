@@ -16,7 +16,7 @@ from zrun.formats.checkpoint.directory import scan
 from zrun.state.session import generators
 from zrun.worker import Loader, Session
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
+pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:.*worker processes")]
 
 
 @pytest.fixture(autouse=True)

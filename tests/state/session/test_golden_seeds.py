@@ -20,7 +20,7 @@ from zrun.state.data.seeding import GlobalSeeds, sample_seed
 from zrun.state.loaders.batch_seeding import get_seeder
 from zrun.worker import Loader, Session
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
+pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:.*worker processes")]
 
 
 @pytest.fixture(autouse=True)

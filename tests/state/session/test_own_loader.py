@@ -40,7 +40,7 @@ from zrun.state.marks import track
 from zrun.watch.steps.stops import StopHandler
 from zrun.worker import Loader, Session
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(fork|set_vital|worker processes)")
+pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:.*(set_vital|worker processes)")]
 
 CRASHES = (1, 4, 7)
 """With four batches per epoch: inside the first epoch, between epochs, and before an epoch's last batch."""

@@ -19,7 +19,7 @@ from zrun.formats.checkpoint.directory import scan
 from zrun.state.session import generators
 from zrun.worker import Session
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
+pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:.*worker processes")]
 
 POINTS = torch.arange(12.0).view(12, 1)
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}

@@ -40,6 +40,7 @@ def test_the_scripts_setting_survives_an_error(is_enabled):
         gc.enable()
 
 
+@pytest.mark.forks
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_process_that_is_forked_during_the_pause_collects():
     with collector_paused():

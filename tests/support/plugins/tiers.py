@@ -28,6 +28,7 @@ pytest_plugins = [
     "tests.support.plugins.disabled_hooks",
     "tests.support.plugins.durations",
     "tests.forking.starts",
+    "tests.support.plugins.forks",
     "tests.support.plugins.frozen_heap",
     "tests.support.plugins.layers",
     "tests.support.plugins.no_processes",

@@ -76,6 +76,10 @@ class UnseededSampler(Sampler):
         return iter(np.random.default_rng().permutation(SAMPLES).tolist())
 
 
+def decode(sample):
+    return {"number": int(sample["cls"])}
+
+
 def make_dataset():
     if args.data == "sampler":
         return [{"number": number} for number in range(SAMPLES)]
@@ -90,7 +94,7 @@ def make_dataset():
         shardshuffle=1000 if args.data == "shards" else False,
         nodesplitter=webdataset.split_by_node,
     )
-    return shards.shuffle(100).map(lambda sample: {"number": int(sample["cls"])})
+    return shards.shuffle(100).map(decode)
 
 
 def make_loader():
@@ -185,7 +189,8 @@ def with_plain_loop(tally):
             break
 
 
-model = Tally()
-{"trainer": with_trainer, "lightning": with_lightning, "plain": with_plain_loop}[args.loop](model)
-if RANK == 0:
-    torch.save(model.state_dict(), "final.pt")
+if __name__ == "__main__":
+    model = Tally()
+    {"trainer": with_trainer, "lightning": with_lightning, "plain": with_plain_loop}[args.loop](model)
+    if RANK == 0:
+        torch.save(model.state_dict(), "final.pt")

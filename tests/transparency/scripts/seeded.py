@@ -45,60 +45,61 @@ def local(weights):
     return weights.to_local() if hasattr(weights, "to_local") else weights
 
 
-probe.record()
-torch.manual_seed(0)
-random.seed(100 + RANK)
-points = torch.randn(48, 4)
-network = nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.Linear(8, 4))
-workers = {"num_workers": args.workers, "persistent_workers": args.persistent}
-eval_loader = DataLoader(points[:16], 4, shuffle=True, **workers)
-sampler = None
+if __name__ == "__main__":
+    probe.record()
+    torch.manual_seed(0)
+    random.seed(100 + RANK)
+    points = torch.randn(48, 4)
+    network = nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.Linear(8, 4))
+    workers = {"num_workers": args.workers, "persistent_workers": args.persistent}
+    eval_loader = DataLoader(points[:16], 4, shuffle=True, **workers)
+    sampler = None
 
-if args.wrapper == "accelerate":
-    from accelerate import Accelerator
+    if args.wrapper == "accelerate":
+        from accelerate import Accelerator
 
-    optimizer = torch.optim.AdamW(network.parameters())
-    loader = DataLoader(points, 4, shuffle=True, **workers)
-    model, optimizer, loader, eval_loader = Accelerator(cpu=True).prepare(network, optimizer, loader, eval_loader)
-elif args.wrapper == "fsdp2":
-    from torch.distributed.fsdp import fully_shard
+        optimizer = torch.optim.AdamW(network.parameters())
+        loader = DataLoader(points, 4, shuffle=True, **workers)
+        model, optimizer, loader, eval_loader = Accelerator(cpu=True).prepare(network, optimizer, loader, eval_loader)
+    elif args.wrapper == "fsdp2":
+        from torch.distributed.fsdp import fully_shard
 
-    dist.init_process_group("gloo")
-    model = fully_shard(network, mesh=dist.device_mesh.init_device_mesh("cpu", (2,)))
-    optimizer = torch.optim.AdamW(model.parameters())
-    sampler = DistributedSampler(points)
-    loader = DataLoader(points, 4, sampler=sampler, **workers)
-else:
-    dist.init_process_group("gloo")
-    model = nn.parallel.DistributedDataParallel(network)
-    optimizer = torch.optim.AdamW(model.parameters())
-    loader = DataLoader(points[RANK::2], 4, shuffle=True, **workers)
+        dist.init_process_group("gloo")
+        model = fully_shard(network, mesh=dist.device_mesh.init_device_mesh("cpu", (2,)))
+        optimizer = torch.optim.AdamW(model.parameters())
+        sampler = DistributedSampler(points)
+        loader = DataLoader(points, 4, sampler=sampler, **workers)
+    else:
+        dist.init_process_group("gloo")
+        model = nn.parallel.DistributedDataParallel(network)
+        optimizer = torch.optim.AdamW(model.parameters())
+        loader = DataLoader(points[RANK::2], 4, shuffle=True, **workers)
 
-run = SimpleNamespace(epochs=range, batches=lambda: loader, step=0)
-if HAS_SESSION:
-    from zrun.worker import Session
+    run = SimpleNamespace(epochs=range, batches=lambda: loader, step=0)
+    if HAS_SESSION:
+        from zrun.worker import Session
 
-    run = Session(model=model, optimizer=optimizer, data=loader)
+        run = Session(model=model, optimizer=optimizer, data=loader)
 
-for epoch in run.epochs(4):  # of six steps each
-    if sampler is not None:
-        sampler.set_epoch(epoch)
-    model.train()
-    for batch in run.batches():
-        meet_fault(run.step)
-        (model(batch * (1 + random.random())) - batch).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    for epoch in run.epochs(4):  # of six steps each
+        if sampler is not None:
+            sampler.set_epoch(epoch)
+        model.train()
+        for batch in run.batches():
+            meet_fault(run.step)
+            (model(batch * (1 + random.random())) - batch).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            with torch.no_grad():
+                for weights in map(local, network.parameters()):
+                    weights.copy_((weights / GRID + torch.rand_like(weights)).floor() * GRID)
+        model.eval()
         with torch.no_grad():
-            for weights in map(local, network.parameters()):
-                weights.copy_((weights / GRID + torch.rand_like(weights)).floor() * GRID)
-    model.eval()
-    with torch.no_grad():
-        for batch in eval_loader:
-            model(batch)
+            for batch in eval_loader:
+                model(batch)
 
-if args.wrapper == "fsdp2":
-    model.reshard()
-Path(f"weights-{RANK}").write_text(str([local(weights).tolist() for weights in network.parameters()]))
-dist.barrier()
-dist.destroy_process_group()
+    if args.wrapper == "fsdp2":
+        model.reshard()
+    Path(f"weights-{RANK}").write_text(str([local(weights).tolist() for weights in network.parameters()]))
+    dist.barrier()
+    dist.destroy_process_group()

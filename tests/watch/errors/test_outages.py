@@ -264,6 +264,7 @@ def test_a_forked_worker_passes_on_a_cause_that_the_traceback_hides():
     assert describe(raised.value)["outage"] == "storage"
 
 
+@pytest.mark.forks
 @pytest.mark.parametrize("act", [wrap_error, partial(socket.create_connection, ("127.0.0.1", 0))])
 def test_a_process_pool_passes_on_an_outage(act):
     context = multiprocessing.get_context("fork")

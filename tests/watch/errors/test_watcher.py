@@ -58,7 +58,7 @@ class Samples(torch.utils.data.Dataset):
         if index == 5:
             os.kill(os.getpid(), signal.SIGKILL)
         return torch.ones(4) * index
-for _ in torch.utils.data.DataLoader(Samples(), num_workers=1):
+for _ in torch.utils.data.DataLoader(Samples(), num_workers=1, multiprocessing_context="fork"):
     pass
 """
 

@@ -47,6 +47,7 @@ def test_after_a_refusal_the_pinned_pieces_stay_pinned_and_there_is_one_warning(
     assert [call.args[0] for call in runtime.cudaHostUnregister.call_args_list] == [first[0], second[0]]
 
 
+@pytest.mark.forks
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_inherit_the_bytes_of_a_host_buffer():
     data = allocate_host(4096).fill_(7)

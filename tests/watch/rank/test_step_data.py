@@ -35,6 +35,7 @@ def reports_of(rank, *, epochs, workers=0, resumed_step=0):
     return reports
 
 
+@pytest.mark.forks
 @pytest.mark.parametrize("workers", [0, 1])
 def test_each_step_has_its_samples_and_its_place(rank, workers):
     reports = reports_of(rank, epochs=3, workers=workers)

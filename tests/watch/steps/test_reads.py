@@ -13,7 +13,7 @@ from zrun.watch.steps import reads
 from zrun.watch.steps.read_listener import ReadListener
 
 __all__ = ["install", "rank"]
-pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+pytestmark = pytest.mark.forks
 
 
 @pytest.fixture

@@ -81,7 +81,7 @@ def test_a_loader_inside_a_dataset_counts_once_and_an_error_ends_the_read(script
     assert script.ends_step().time_account.seconds()["data"] == 4
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+@pytest.mark.forks
 def test_the_start_of_workers_is_a_wait_of_its_own(script):
     class Sampler(list):
         def __iter__(self):

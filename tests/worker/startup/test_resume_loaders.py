@@ -17,6 +17,8 @@ from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.watch.steps.training import training_of
 from zrun.worker.startup.resume_seeds import ResumeSeeds
 
+pytestmark = pytest.mark.forks
+
 SIZE = 10_000
 
 

@@ -41,7 +41,9 @@ Path("out").mkdir(exist_ok=True)
 training = writers.WRITERS[args.writer](writers.make_model(has_adapter=args.export == "adapter"), args.strategy)
 done = training.load(args.resume) if args.resume else 0
 samples = torch.randn(80, writers.WIDTH, generator=torch.Generator().manual_seed(dist.get_rank()))
-loader = torch.utils.data.DataLoader(samples, 4, sampler=range(4 * done, 80), num_workers=1)
+loader = torch.utils.data.DataLoader(
+    samples, 4, sampler=range(4 * done, 80), num_workers=1, multiprocessing_context="fork"
+)
 for step, batch in enumerate(loader, done + 1):
     training.step(batch)
     is_doomed = step == args.kill_at and dist.get_rank() == 0 and not Path("killed").exists()

@@ -38,7 +38,7 @@ def main():
     parser.add_argument("--resume")
     options = parser.parse_args()
 
-    queue = multiprocessing.JoinableQueue()
+    queue = multiprocessing.get_context("fork").JoinableQueue()
     if options.writer == "early":
         in_fork(serve, queue)
     pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 torch.manual_seed(1)
 data = TensorDataset(torch.randn(32, 4), torch.randint(3, (32,)))
-loader = DataLoader(data, batch_size=4, sampler=DistributedSampler(data), num_workers=1)
+loader = DataLoader(data, batch_size=4, sampler=DistributedSampler(data), num_workers=1, multiprocessing_context="fork")
 net = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 3))
 model = nn.parallel.DistributedDataParallel(net)
 optimizer, scaler = torch.optim.AdamW(model.parameters()), torch.amp.GradScaler("cpu")

@@ -17,7 +17,7 @@ dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(rank)
 batches = 20 if rank == int(sys.argv[1]) else 100
-loader = DataLoader(torch.randn(4 * batches, 8), batch_size=4, num_workers=1)
+loader = DataLoader(torch.randn(4 * batches, 8), batch_size=4, num_workers=1, multiprocessing_context="fork")
 
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters())

@@ -21,7 +21,7 @@ if mistake == "exit" and rank == 1:
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.TransformerEncoderLayer(8, 2, 16))
 optimizer = torch.optim.AdamW(model.parameters())
 
-for step, batch in enumerate(DataLoader(data, 2, num_workers=1), 1):
+for step, batch in enumerate(DataLoader(data, 2, num_workers=1, multiprocessing_context="fork"), 1):
     loss = (model(batch) - batch).square().mean()
     if not math.isfinite(loss.item()):
         sys.exit(1)

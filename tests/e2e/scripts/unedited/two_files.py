@@ -24,7 +24,8 @@ if args.resume:
     optimizer.load_state_dict(torch.load(f"{args.resume}/optimizer.pt"))
     done = json.loads(Path(args.resume, "position.json").read_text())
 
-for step, batch in enumerate(torch.utils.data.DataLoader(torch.randn(12 - done, 4, 8), num_workers=1), done + 1):
+loader = torch.utils.data.DataLoader(torch.randn(12 - done, 4, 8), num_workers=1, multiprocessing_context="fork")
+for step, batch in enumerate(loader, done + 1):
     optimizer.zero_grad()
     (model(batch) - batch).square().mean().backward()
     optimizer.step()

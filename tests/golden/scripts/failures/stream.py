@@ -78,6 +78,7 @@ class Faults(TrainerCallback):
 if is_broken:
     shutil.rmtree("out", ignore_errors=True)
 
+torch.multiprocessing.set_start_method("fork")
 torch.manual_seed(0)
 model = Model()
 args = TrainingArguments(
