@@ -4,9 +4,13 @@ A rule takes the subject of a fact and its two values, the bare one first. It re
 that it allows, and leaves any other difference in them.
 """
 
-import os
 import re
 from fnmatch import fnmatchcase
+
+
+def _count_common_start(first, second):
+    differences = (index for index, (one, other) in enumerate(zip(first, second, strict=False)) if one != other)
+    return next(differences, min(len(first), len(second)))
 
 
 def _for_subjects(patterns, allow):
@@ -60,7 +64,7 @@ def repeated_part(patterns):
     """The output goes back once to an earlier point, and then runs to its end."""
 
     def is_allowed(bare, zrun):
-        rest = zrun[len(os.path.commonprefix([bare, zrun])) :]  # noqa: RUF071 - not paths
+        rest = zrun[_count_common_start(bare, zrun) :]
         return len(zrun) >= len(bare) and bare.endswith(rest)
 
     return when(patterns, is_allowed)
@@ -71,7 +75,7 @@ def repeated_lines(patterns):
 
     def is_allowed(bare, zrun):
         expected, got = bare.splitlines(keepends=True), zrun.splitlines(keepends=True)
-        point = len(os.path.commonprefix([expected, got]))  # noqa: RUF071 - not paths
+        point = _count_common_start(expected, got)
         end = point + len(got) - len(expected)
         earlier = iter(expected[:point])
         return end > point and got[end:] == expected[point:] and all(line in earlier for line in got[point:end])
