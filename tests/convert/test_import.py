@@ -44,6 +44,11 @@ def test_a_run_in_progress_continues_exactly(tmp_path, monkeypatch, kind):
         dcp.save(state, checkpoint_id=source)
     else:
         torch.save(state, source, _use_new_zipfile_serialization=kind != "legacy")
+    if kind == "legacy":
+        with pytest.raises(CheckpointError, match=r"format from before PyTorch 1\.6") as refusal:
+            import_checkpoint(source, tmp_path / "out")
+        assert "weights_only=False" in refusal.value.hint
+        torch.save(torch.load(source, weights_only=False), source)
     assert import_checkpoint(source, tmp_path / "out").left_out == ["config"]
     assert verify(tmp_path / "out" / "step-000003").ok
     assert start_from(tmp_path, tmp_path / "out", second.train_state) == 3

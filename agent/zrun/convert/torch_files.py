@@ -8,11 +8,14 @@ import warnings
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 
 from zrun.core.errors import CheckpointError, DamagedError, ZrunError
+
+_OLD_FORMAT_MAGIC: Final = (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
+"""The number that `torch.save` pickles first if it writes no zip archive."""
 
 
 @contextlib.contextmanager
@@ -56,4 +59,15 @@ def load(path: Path, data: bytes | None = None) -> Any:
             # torch names the class that it has refused, as in "GLOBAL argparse.Namespace".
             if name := re.search(r"GLOBAL ([\w.]+)", str(error)):
                 raise make_unsafe_error(path, name[1]) from None
+            # Newer versions of torch refuse the old format, and say the same of any file that is no zip archive.
+            if "not in the zipfile format" in str(error) and _has_old_format(path, data):
+                raise CheckpointError(
+                    f"{path} has the format from before PyTorch 1.6, which this torch cannot load safely",
+                    "if you trust the file, load it with weights_only=False, and save it again with torch.save",
+                ) from None
             raise
+
+
+def _has_old_format(path: Path, data: bytes | None) -> bool:
+    with path.open("rb") if data is None else io.BytesIO(data) as file:
+        return _OLD_FORMAT_MAGIC in file.read(32)
