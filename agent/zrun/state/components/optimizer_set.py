@@ -12,6 +12,7 @@ weight_copies.py saves the copies that an optimizer holds outside its groups.
 """
 
 from collections.abc import Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -76,7 +77,7 @@ class OptimizerSet:
                 # A paged optimizer's load_state_dict() would copy all of its state to the device.
                 if _outermost(name) not in skip and not is_paged(with_nested(self.optimizers)[name]):
                     # load_state_dict() replaces `state` and `param_groups`, which wrappers share. This puts them back.
-                    with same_containers(with_nested(self.optimizers).values()):
+                    with same_containers(with_nested(self.optimizers).values()), _without_cast_warning():
                         custom_state.load(source, tensors | self.parameters)
 
     def saved_master_ids(self, source: CheckpointReader, skip: frozenset[str]) -> set[int]:
@@ -158,3 +159,9 @@ def _shares_state(optimizer: Optimizer, other: Optimizer) -> bool:
 
 def _outermost(name: str) -> str:
     return name.partition("/")[0]
+
+
+def _without_cast_warning() -> AbstractContextManager[object]:
+    """Newer versions of torch warn that load_state_dict() casts the state, but `same_containers` discards that copy."""
+    choose_policy = getattr(torch.optim, "preserve_state_dtype_on_load", None)
+    return choose_policy(preserve_dtype=False) if choose_policy else nullcontext()
