@@ -58,7 +58,7 @@ PARSER: Final = OptionParser(
     tuple(dict.fromkeys((*_FIELDS, *_IGNORED, *_FLAGS, "shutdown-timeout"))),
     _FLAGS,
     {"-m": "module", "-r": "redirects", "-t": "tee"},
-    advice={"print-completion": "it starts no job: give it to torchrun itself, or see `zrun completion`"},
+    refused={"print-completion": "it starts no job: give it to torchrun itself, or see `zrun completion`"},
 )
 VARIABLES: Final = {
     f"PET_{name.upper().replace('-', '_')}": name for name in PARSER.names if name not in _WITHOUT_VARIABLE

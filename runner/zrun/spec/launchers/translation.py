@@ -90,7 +90,9 @@ class OptionParser:
     optional: Collection[str] = ()
     """The options that take a value only after `=`. Without one, their value is empty."""
     advice: Mapping[str, str] = field(default_factory=dict)
-    """Hints for the user about options that this parser rejects, by name."""
+    """Hints for the user about options that the launcher lacks, by name."""
+    refused: Mapping[str, str] = field(default_factory=dict)
+    """Hints about options that the launcher has and zrun does not take, by name."""
 
     def parse(self, words: list[str]) -> tuple[list[tuple[str, str]], list[str]]:
         """Return the (name, value) pairs and the remaining words. A flag's value is "1". Raises Wrong."""
@@ -133,6 +135,8 @@ class OptionParser:
         matches = [name]
         if name not in self.names:  # it may be an abbreviation
             matches = [candidate for candidate in self.names if candidate.startswith(name)]
+        if name in self.refused:
+            raise Wrong(f"zrun does not take {self.launcher}'s option {quoted(option)}", self.refused[name])
         if not matches:
             raise Wrong(f"{self.launcher} has no option {quoted(option)}", self._advise(name))
         if len(matches) > 1:
