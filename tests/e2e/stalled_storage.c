@@ -57,3 +57,11 @@ BY_PATH(mkdir) BY_PATH(rmdir) BY_PATH(rename) BY_PATH(unlink) BY_PATH(chmod)
 BY_SECOND_PATH(openat64) BY_SECOND_PATH(fstatat64) BY_SECOND_PATH(symlink)
 BY_DESCRIPTOR(read) BY_DESCRIPTOR(pread64) BY_DESCRIPTOR(write) BY_DESCRIPTOR(writev) BY_DESCRIPTOR(pwrite64)
 BY_DESCRIPTOR(fstat64) BY_DESCRIPTOR(ftruncate64) BY_DESCRIPTOR(fsync) BY_DESCRIPTOR(fdatasync) BY_DESCRIPTOR(flock)
+
+/* A Python that was built for glibc before 2.33, such as conda's, calls these instead. */
+long __xstat64(long version, long name, long status) { return wrapped_stat64(name, status, 0, 0, 0); }
+long __lxstat64(long version, long name, long status) { return wrapped_lstat64(name, status, 0, 0, 0); }
+long __fxstat64(long version, long descriptor, long status) { return wrapped_fstat64(descriptor, status, 0, 0, 0); }
+long __fxstatat64(long version, long parent, long name, long status, long flags) {
+    return wrapped_fstatat64(parent, name, status, flags, 0);
+}

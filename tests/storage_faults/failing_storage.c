@@ -108,6 +108,13 @@ IN_FOLDER(fstatat64, READS)
 IN_FOLDER(mkdirat, CREATES)
 IN_FOLDER(unlinkat, CHANGES)
 
+/* A Python that was built for glibc before 2.33, such as conda's, calls these instead. */
+long __xstat64(long version, long name, long status) { return wrapped_stat64(name, status, 0, 0, 0); }
+long __lxstat64(long version, long name, long status) { return wrapped_lstat64(name, status, 0, 0, 0); }
+long __fxstatat64(long version, long folder, long name, long status, long flags) {
+    return wrapped_fstatat64(folder, name, status, flags, 0);
+}
+
 BY_DESCRIPTOR(read, READS)
 BY_DESCRIPTOR(pread64, READS)
 BY_DESCRIPTOR(preadv64, READS)

@@ -108,6 +108,8 @@ class Sweep:
         self._resumed_well = set()
         """Most faults leave the same files as another one has, and those need no second resume."""
         self.operations = self._run(NO_FAULT).operations[-1]
+        # The C functions that Python calls depend on its build, and one that is not wrapped would never fail.
+        assert {"open64", "opendir", "stat64", "lstat64"} <= {operation.function for operation in self.operations}
         assert not (problem := self.check(NO_FAULT)), problem
 
     def _add_users_files(self):
