@@ -2,6 +2,7 @@
 
 import errno
 import os
+import pickle
 import shutil
 import sys
 from pathlib import Path
@@ -211,7 +212,7 @@ def test_the_script_can_read_its_best_model_before_and_after_it_replaces_it(begi
 def test_a_save_that_fails_midway_spares_it_for_good(begin):
     best = run_first(begin)
     begin(2)
-    with pytest.raises(AttributeError):
+    with pytest.raises(pickle.PicklingError):
         torch.save({"model": lambda: 0}, BEST)
     begin(3).save(BEST)
     assert (read(KEPT), [path.name for path in KEPT.parent.iterdir()]) == (best, [KEPT.name])

@@ -135,7 +135,9 @@ def test_moments_that_cannot_be_read_are_not_verified(start):
         return attempt
 
     save(quantize(start(1)).train(3)).train()
-    assert results(quantize(load(start(2))).train()) == (["data"], [])
+    with torch.optim.preserve_state_dtype_on_load():
+        second = load(start(2))
+    assert results(quantize(second).train()) == (["data"], [])
 
 
 def test_a_rank_whose_shards_are_empty_needs_no_state(start):

@@ -7,6 +7,7 @@ copy their pages. Each of zrun's searches for live optimizers would visit them t
 import gc
 
 import pytest
+from hypothesis import given, strategies
 
 _MANY_OBJECTS = 100_000
 
@@ -16,8 +17,14 @@ def _freeze():
     gc.freeze()
 
 
+@given(strategies.none())
+def _start_hypothesis(_):
+    """Its first test looks for the holder of its generator with `gc.get_referrers`, and warns if that is frozen."""
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
+    _start_hypothesis()
     gc.disable()
     try:
         return (yield)
