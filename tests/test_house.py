@@ -4,12 +4,46 @@ import ast
 import graphlib
 import tomllib
 from collections import Counter
+from pathlib import Path
 
 import grimp
 from tests.support.repository import ROOT
 
 SOURCES = sorted(p for root in ("runner", "agent", "dashboard") for p in (ROOT / root).rglob("*.py"))
 DRAWERS = {"utils", "common", "helpers", "manager", "base", "misc", "types"}
+DECIDE_ABOUT_SAVED_WORK = (
+    "agent/zrun/agent/job",
+    "agent/zrun/agent/node_command.py",
+    "agent/zrun/agent/run_storage.py",
+    "agent/zrun/convert",
+    "agent/zrun/integrations",
+    "agent/zrun/restart",
+    "agent/zrun/state/disk",
+    "agent/zrun/worker/command/earlier_launches.py",
+    "agent/zrun/worker/command/launcher_hooks",
+    "agent/zrun/worker/command/task_folders.py",
+    "agent/zrun/worker/command/tasks",
+    "agent/zrun/worker/standby.py",
+    "agent/zrun/worker/startup/tree_removal.py",
+    "runner/zrun/cli/commands/ckpt",
+    "runner/zrun/cli/commands/running/remove.py",
+    "runner/zrun/cli/housekeeping/forgetting.py",
+    "runner/zrun/cli/housekeeping/removal.py",
+    "runner/zrun/cli/launcher/first_node.py",
+    "runner/zrun/cli/launcher/kubernetes.py",
+    "runner/zrun/cli/launcher/resume_checks.py",
+    "runner/zrun/cli/takeover.py",
+    "runner/zrun/client",
+    "runner/zrun/coordinator",
+    "runner/zrun/core/auth",
+    "runner/zrun/core/split_runs.py",
+    "runner/zrun/core/storage",
+    "runner/zrun/drill",
+    "runner/zrun/formats",
+    "runner/zrun/launch",
+    "runner/zrun/spec/identity",
+)
+HIDE_ERRORS = {"exists", "is_file", "is_dir", "is_symlink", "glob", "rglob"}
 
 
 def test_packages_have_no_catch_all_modules() -> None:
@@ -66,3 +100,23 @@ def test_no_two_classes_of_a_rank_share_a_name() -> None:
     nodes = (node for path in files for node in ast.walk(ast.parse(path.read_text())))
     counts = Counter(node.name for node in nodes if isinstance(node, ast.ClassDef))
     assert [name for name, count in counts.items() if count > 1] == []
+
+
+def hidden_errors(path):
+    """Yield the uses of those methods of Path. Of the names, `reads` and the stores have `exists` too."""
+    nodes = list(ast.walk(ast.parse(path.read_text())))
+    with_arguments = {node.func for node in nodes if isinstance(node, ast.Call) and node.args}
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and node.attr in HIDE_ERRORS:
+            is_of_store = node.attr == "exists" and node in with_arguments
+            if not is_of_store and ast.unparse(node.value) not in {"reads", "os.path"}:
+                yield f"{path.relative_to(ROOT)}:{node.lineno}"
+
+
+def test_no_decision_about_saved_work_takes_an_error_of_pathlib_for_a_missing_file() -> None:
+    """Use zrun.core.storage.reads there."""
+    places = [ROOT / place for place in DECIDE_ABOUT_SAVED_WORK]
+    assert all(map(Path.exists, places))
+    paths = [path for path in SOURCES if any(map(path.is_relative_to, places))]
+    paths.remove(ROOT / "runner/zrun/core/storage/reads.py")
+    assert [use for path in paths for use in hidden_errors(path)] == []

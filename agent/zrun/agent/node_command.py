@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.spec.job import JobSpec
 from zrun.wire.order import JobConfig
 
@@ -77,7 +78,7 @@ class NodeCommand:
 
     def is_replaced(self) -> bool:
         with suppress(OSError):
-            return self._replaced_file.exists()
+            return reads.exists(self._replaced_file)
         return False
 
     def write_exit_code(self, code: int) -> None:

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.storage_thread import StorageThread
+from zrun.core.storage import reads
 
 REPORT_AFTER_S: Final = 10.0
 PROBE_S: Final = 10.0
@@ -93,7 +94,7 @@ class RunStorage:
 def _move_files(source: Path, target: Path) -> None:
     try:
         make_folder(target)
-        for file in sorted(filter(Path.is_file, source.rglob("*"))):
+        for file in sorted(filter(reads.is_file, reads.walk(source))):
             copy = target / file.relative_to(source)
             make_folder(copy.parent)
             with os.fdopen(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as writing:

@@ -16,6 +16,7 @@ from zrun.convert.hugging_face.planning import plan_files
 from zrun.convert.lazy import materialize
 from zrun.convert.state_dicts import NotPortableError, StateDicts
 from zrun.core.errors import CheckpointError, UsageError
+from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import manifest as manifests
 from zrun.formats.checkpoint.export import new_directory
@@ -68,7 +69,7 @@ def export_checkpoint(
                 states["step"] = manifest.step
             tensor_count = _export_states(states, target, kind)
 
-    paths = sorted(path for path in target.rglob("*") if path.is_file())
+    paths = sorted(path for path in reads.walk(target) if reads.is_file(path))
     files = {str(path.relative_to(target)): path.stat().st_size for path in paths}
     return Exported(manifest.step, str(target.absolute()), files, tensor_count, left_out, saved.warnings)
 

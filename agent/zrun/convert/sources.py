@@ -10,6 +10,7 @@ import torch
 from zrun.convert import torch_files
 from zrun.convert.lazy import defer
 from zrun.core.errors import CheckpointError, DamagedError, NotFoundError, UsageError
+from zrun.core.storage import reads
 from zrun.formats.checkpoint.directory import CONTROL
 from zrun.formats.checkpoint.manifest import MANIFEST
 from zrun.formats.checkpoint.safetensors import HeaderEntry
@@ -29,18 +30,18 @@ _BESIDE_WEIGHTS: Final = ("optimizer.pt", "optimizer.bin", "scheduler.pt", "sche
 
 def read(path: Path, *, only_model: bool) -> Any:
     """Read a file, a directory of torch.distributed.checkpoint (DCP) or one of weights. Raises ZrunError or OSError."""
-    if path.is_file():
+    if reads.is_file(path):
         return _read_file(path)
-    if not path.is_dir():
+    if not reads.is_folder(path):
         raise NotFoundError(f"no such file or directory: {path}")
-    if (path / ".metadata").is_file():
+    if reads.is_file(path / ".metadata"):
         from zrun.convert import dcp
 
         return dcp.read(path)
 
-    weights = next((path / name for name in _WEIGHT_FILES if (path / name).is_file()), None)
+    weights = next((path / name for name in _WEIGHT_FILES if reads.is_file(path / name)), None)
     if weights is None:
-        if (path / MANIFEST).exists() or (path / CONTROL).exists():
+        if reads.exists(path / MANIFEST) or reads.exists(path / CONTROL):
             raise UsageError(f"{path} is already in zrun's format", "set checkpoint.resume to it")
         raise UsageError(
             f"{path} has neither DCP's .metadata nor one of {', '.join(_WEIGHT_FILES)}",
@@ -49,11 +50,13 @@ def read(path: Path, *, only_model: bool) -> Any:
 
     contents = {"model": _read_file(weights)}
     if not only_model:
-        files = [path / name for name in _BESIDE_WEIGHTS if (path / name).is_file()]
-        files += [file for kind in ("optimizer", "scheduler", "extra") for file in sorted(path.glob(f"{kind}-*.pt"))]
+        files = [path / name for name in _BESIDE_WEIGHTS if reads.is_file(path / name)]
+        files += [
+            file for kind in ("optimizer", "scheduler", "extra") for file in sorted(reads.glob(path, f"{kind}-*.pt"))
+        ]
         # An export has written the component `optimizer:critic` as optimizer-critic.pt.
         contents |= {file.stem.replace("-", ":", 1): _read_file(file) for file in files}
-        if (trainer_state := path / "trainer_state.json").is_file():
+        if reads.is_file(trainer_state := path / "trainer_state.json"):
             with torch_files.reporting_parse_errors(trainer_state):
                 contents["step"] = json.loads(trainer_state.read_bytes())["global_step"]
     return contents

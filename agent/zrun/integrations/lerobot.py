@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.hooks.patches import Patches
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.core.support import release_of
 from zrun.formats.script_saves.saves import Save
@@ -92,11 +93,11 @@ def _choose_checkpoint(rank: RankContext, handover: Handover) -> Checkpoint | No
     # If only some nodes can see the checkpoint, their ranks would resume while the others start over.
     if checkpoint is None or not handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
         return None
-    if not _config_of(checkpoint).is_file():
+    if not reads.is_file(_config_of(checkpoint)):
         if rank.rank == 0:
             rank.warn(f"zrun cannot pass LeRobot its checkpoint, because {_config_of(checkpoint)} is missing")
         return None
-    if _resets_adapters() and _config_of(checkpoint).with_name(_ADAPTER_FILE).is_file():
+    if _resets_adapters() and reads.is_file(_config_of(checkpoint).with_name(_ADAPTER_FILE)):
         if rank.rank == 0:
             rank.warn(_NO_PEFT_RESUME)
         return None

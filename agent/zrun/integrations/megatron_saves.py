@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host.atomic_files import write_bytes
+from zrun.core.storage import reads
 from zrun.restart.saves.save_adapter import StagedSaves
 from zrun.restart.saves.save_requests import SaveRequests
 from zrun.restart.script_saves.extra_saves import extra_saves_of, is_remote
@@ -159,7 +160,7 @@ def _regular_iteration(root: str, step: int) -> int:
         return step
 
     # The facts outlast a deleted extra save. If its folder exists again, Megatron has since made a regular save there.
-    if folder not in extras and Path(folder).exists():
+    if folder not in extras and reads.exists(Path(folder)):
         return step
     return int(facts.get("regular", 0))
 
@@ -179,7 +180,7 @@ def install_checkpoints(patches: Patches, _rank: RankContext) -> None:
         if regular != step:
             # Megatron has checked only whether the extra save may go, so repeat its checks for the regular one.
             is_retained = regular % patches.module.get_args().save_retain_interval == 0
-            if is_retained or Path(_folder_of(root, regular)).is_symlink():
+            if is_retained or reads.is_link(Path(_folder_of(root, regular))):
                 return None
         return original(root, regular, *args, **kwargs)
 

@@ -20,6 +20,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.host.atomic_files import write_bytes
 from zrun.core.host.private_files import make_folder
 from zrun.core.host.trust import open_own
+from zrun.core.storage import reads
 from zrun.watch.rank.context import RankContext
 
 _DIGEST_BYTES = hashlib.sha256().digest_size
@@ -76,12 +77,12 @@ class Bundle:
             return
         self._loaded = True
 
-        if not self._path.exists():
+        if not reads.exists(self._path):
             return
         # torch unpickles the entries, so `open_own` must refuse a file of another user.
         with os.fdopen(open_own(self._path), "rb") as file:
             digest = file.read(_DIGEST_BYTES)
-            if not _loaded_marker(digest).exists():  # the local cache does not have these entries yet
+            if not reads.exists(_loaded_marker(digest)):  # the local cache does not have these entries yet
                 data = file.read()
                 if hashlib.sha256(data).digest() != digest:
                     return  # the file is damaged, so this rank recompiles, and the next save replaces it

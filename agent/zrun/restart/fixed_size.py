@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
@@ -21,14 +22,14 @@ _ACCELERATE_PARTITION: Final = "optimizer_0_rank0.bin"
 def has_fixed_size(checkpoint: Path) -> bool:
     """Whether this is a checkpoint of DeepSpeed's ZeRO, or one that Accelerate has sharded without DCP."""
     with suppress(OSError, ValueError):
-        if (checkpoint / _ACCELERATE_PARTITION).exists():
+        if reads.exists(checkpoint / _ACCELERATE_PARTITION):
             return True
-        if (checkpoint / "latest_universal").exists():  # the user has converted it with DeepSpeed's own tool
+        if reads.exists(checkpoint / "latest_universal"):  # the user has converted it with DeepSpeed's own tool
             return False
         # DeepSpeed's file `latest` names the folder of its newest save, such as `global_step500`.
         tag_file = checkpoint / "latest"
-        folder = checkpoint / tag_file.read_text().strip() if tag_file.is_file() else checkpoint
-        return any(folder.glob(_ZERO_PARTITIONS))
+        folder = checkpoint / tag_file.read_text().strip() if reads.is_file(tag_file) else checkpoint
+        return any(reads.glob(folder, _ZERO_PARTITIONS))
     return False
 
 

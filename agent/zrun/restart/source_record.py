@@ -23,6 +23,7 @@ from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.watch.process.own_modules import file_of, is_user_module
 
 MAX_SETTINGS_BYTES: Final = 1 << 20
@@ -96,7 +97,7 @@ class Sources:
         return [
             file
             for file in sources.find_edited_files(previous, self._digests)
-            if not self._run.result_flag(file).exists()
+            if not reads.exists(self._run.result_flag(file))
         ]
 
     def note_file_read(self, name: str) -> None:
@@ -111,7 +112,7 @@ class Sources:
             return  # it was read before, or is one of very many, whose edits then go unreported
         with suppress(OSError):
             path = Path(file)
-            is_small_file = path.is_file() and path.stat().st_size <= MAX_SETTINGS_BYTES
+            is_small_file = reads.is_file(path) and path.stat().st_size <= MAX_SETTINGS_BYTES
             if is_small_file and b"\0" not in path.read_bytes():  # a text file has no null bytes
                 self.add([file])
 
@@ -145,7 +146,7 @@ class Sources:
         """
         if not self._may_be_settings(file):
             return False
-        may_be_marked = self._marks_new_files or Path(file).exists()
+        may_be_marked = self._marks_new_files or reads.exists(Path(file))
         return may_be_marked and self._written_files.admit(file)
 
     def writes_to(self, folder: Path) -> None:
@@ -157,7 +158,7 @@ class Sources:
             return
         with self._lock:
             self._digests = {file: digest for file, digest in dict(self._digests).items() if digest != sources.OUTPUT}
-            if folder.is_dir():
+            if reads.is_folder(folder):
                 self._digests[str(folder)] = sources.OUTPUT
             self.add(())  # only to write the record
 

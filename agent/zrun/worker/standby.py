@@ -15,6 +15,7 @@ import. The other nodes begin only once the first has ranks, so they would have 
 
 import sys
 
+from zrun.core.storage import reads
 from zrun.watch.process.own_modules import without_script_dir
 
 with without_script_dir():
@@ -92,8 +93,8 @@ def _preload(node_dir: Path, shim_socket: socket.socket, flags: set[str]) -> Pre
     is_spare = ANY_NODE_RANK in flags
     is_paced = not (is_spare or WANTED in flags)  # a spare does not train
     record = own_record
-    if not own_record.exists():
-        record = min(node_dir.parent.glob(f"node-*/{own_record.name}"), default=own_record)
+    if not reads.exists(own_record):
+        record = min(reads.glob(node_dir.parent, f"node-*/{own_record.name}"), default=own_record)
     preload = Preload(record, Pacer(shim_socket).pause) if is_paced else Preload(record)
     # These are the packages for which an earlier standby has answered "leave out".
     left_out = read_or_empty(node_dir / LEFT_OUT_MODULES).split()

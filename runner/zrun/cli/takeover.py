@@ -40,6 +40,7 @@ from zrun.core.host.private_files import make_folder
 from zrun.core.host.trust import read_own
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import reference_to, reveal_words
 from zrun.core.task_files import join_records
@@ -226,7 +227,7 @@ def _record_join(launch: Launch, command: CommandFolder, run: RunFolder) -> None
         if launch.command_key:
             make_folder(join_records(run))
             (join_records(run) / launch.command_key).touch(0o600)
-    if env.get(env.TASK_JOB) and run.journal.exists():
+    if env.get(env.TASK_JOB) and reads.exists(run.journal):
         console.say(f"zrun: the script runs again from its first line, because its tasks turn out to resume {run.job}")
 
 

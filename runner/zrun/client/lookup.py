@@ -30,6 +30,7 @@ from zrun.core.lenient_json import read_json as read_json  # noqa: PLC0414 - the
 from zrun.core.release import without_stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.core.storage import reads
 from zrun.decisions.views.decoding import StatusView, decode_status
 from zrun.decisions.views.no_contact import show_no_contact
 from zrun.migrations.wording import add_reason_code
@@ -202,7 +203,9 @@ class Target:
         """
         # A coordinator may still be alive if it is standalone, the run's files are missing, or its supervisor runs.
         folder = self.folder
-        is_embedded = folder is not None and folder.spec_json.exists() and not folder.environment_file.exists()
+        is_embedded = (
+            folder is not None and reads.exists(folder.spec_json) and not reads.exists(folder.environment_file)
+        )
         if self.coordinator or folder is None or not is_embedded or is_supervised(folder):
             changes = {"condition": "UNKNOWN" if verdict else "PENDING"}
             why = "no coordinator can be reached from here"
@@ -355,7 +358,7 @@ def _find_last_launch(job: str | None, entries: list[registry.RunEntry]) -> regi
         return None
     # A launch's `host` is the id of its command, whose run directory lies beside the launch's.
     command_folder = launch.folder.with_name(launch.host)
-    return None if command_folder.exists() else launch
+    return None if reads.exists(command_folder) else launch
 
 
 def find_run(job: str | None, coordinator: str | None = None) -> Target:
@@ -377,4 +380,6 @@ def find_training(job: str | None, coordinator: str | None = None) -> Target:
 
 def locate(job: str, name: str, run_dir: str, coordinator: str) -> Target:
     """Return the target of a run, with its directory if that is on this machine."""
-    return Target(job, name, RunFolder(Path(run_dir)) if run_dir and Path(run_dir).is_dir() else None, coordinator)
+    return Target(
+        job, name, RunFolder(Path(run_dir)) if run_dir and reads.is_folder(Path(run_dir)) else None, coordinator
+    )

@@ -16,6 +16,7 @@ from zrun.core import env, stdio
 from zrun.core.host import atomic_files, locks
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.release import stamp
+from zrun.core.storage import reads
 
 _TRIES: Final = 1000
 _TYPICAL_LINE_BYTES: Final = 150
@@ -103,7 +104,7 @@ def _append(path: Path, line: bytes) -> bool:
             # This file system has no locks. Skip the compaction, which could then drop another launch's line.
             file.write(line)
             return True
-        if not path.exists() or path.stat().st_ino != os.fstat(handle).st_ino:
+        if not reads.exists(path) or path.stat().st_ino != os.fstat(handle).st_ino:
             return False
         file.write(line)
         if file.tell() > _LONGEST * _TYPICAL_LINE_BYTES:
@@ -138,6 +139,6 @@ def list_runs() -> list[RunEntry]:
         except (ValueError, KeyError, TypeError, AttributeError):
             continue  # a line truncated by a crash
         is_remote = bool(entry.coordinator) and entry.job not in removed
-        if entry.job not in entries and (is_remote or entry.folder.is_dir()):
+        if entry.job not in entries and (is_remote or reads.is_folder(entry.folder)):
             entries[entry.job] = entry
     return list(entries.values())

@@ -9,6 +9,7 @@ from zrun.core import split_runs
 from zrun.core.host import trust
 from zrun.core.host.probe_files import has_fixed_modes
 from zrun.core.ids import JOB_ID
+from zrun.core.storage import reads
 
 
 def default_runs_folder(project: Path, *, has_token: bool = True) -> Path:
@@ -52,7 +53,7 @@ def sharing_notice(runs: Path) -> str:
         other = next(
             entry.name for entry in runs.iterdir() if entry.name[0] != "." and not JOB_ID.fullmatch(entry.name)
         )
-        if marker.exists():
+        if reads.exists(marker):
             return ""
     except (OSError, StopIteration):
         return ""

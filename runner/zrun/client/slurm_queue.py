@@ -21,6 +21,7 @@ from zrun.core import env
 from zrun.core.errors import UnreachableError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.core.storage import reads
 from zrun.decisions.views.decoding import last_incident
 from zrun.formats import other_runs
 
@@ -198,7 +199,7 @@ def _has_never_started(standing: Standing) -> bool:
     Slurm creates the log when it starts the batch script, if the log's folder exists.
     """
     log = Path(standing.record["log"])
-    return not standing.has_begun and log.is_absolute() and log.parent.is_dir() and not log.exists()
+    return not standing.has_begun and log.is_absolute() and reads.is_folder(log.parent) and not reads.exists(log)
 
 
 # --- stopping a run

@@ -13,6 +13,7 @@ from zrun.core.host.procfs import list_or_empty
 from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 
 
 def list_runs() -> tuple[list[RunEntry], list[RunEntry]]:
@@ -46,7 +47,7 @@ def is_path(argument: str) -> bool:
 def find_by_path(argument: str) -> RunEntry:
     """Return the run in this directory. Raises NotFoundError."""
     path = Path(os.path.abspath(argument))  # noqa: PTH100 - keeps the links under which a run was launched
-    if path.is_symlink():
+    if reads.is_link(path):
         path = path.resolve()
     for entry in registry.list_runs():
         if entry.job == path.name and is_same_folder(path, entry.folder):

@@ -30,6 +30,7 @@ from zrun.coordinator.recovery import rebuild
 from zrun.coordinator.stored_events import is_of_standing_cluster, read_entries
 from zrun.core.errors import NotFoundError
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_timestamp
 from zrun.decisions.events import Submitted
 
@@ -97,7 +98,7 @@ def _replay(job: str, folder: RunFolder, log: FilteringBoundLogger) -> Cluster:
                 cluster = Cluster(journal, writer, frozen_clock, SilenceClock(), log)
                 rebuild(cluster, journal)
                 frozen_clock.continue_from(journal.last_event_at)  # sets its time
-                if not cluster.jobs and folder.slurm_job.exists():
+                if not cluster.jobs and reads.exists(folder.slurm_job):
                     cluster.replay(_submission_entry(job, folder))
                 elif is_of_standing_cluster(folder):
                     for entry in read_entries(job, folder):

@@ -20,6 +20,7 @@ from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_unversioned_folder
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings.secret_references import hide_variables
 from zrun.decisions.events import Command, Submitted
 from zrun.migrations.spec import upgrade_posted_spec
@@ -215,7 +216,7 @@ def _checked_folder(run_dir: str) -> RunFolder:
 def _write_folder(folder: RunFolder, spec: JobSpec) -> None:
     try:
         make_unversioned_folder(folder.root)
-        if not folder.spec_json.exists():
+        if not reads.exists(folder.spec_json):
             write_json(folder.spec_json, spec_to_dict(spec))
     except OSError as error:
         hint = "set --run-dir to a directory that the coordinator can access"

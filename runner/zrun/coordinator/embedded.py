@@ -32,6 +32,7 @@ from zrun.core.moves import Move
 from zrun.core.release import without_stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState, exit_code_of
+from zrun.core.storage import reads
 from zrun.decisions.events import Command, Submitted
 from zrun.decisions.job.state import Job
 from zrun.migrations.spec import upgrade_spec
@@ -78,7 +79,7 @@ def submit_embedded(cluster: Cluster, folder: RunFolder, *, just_finished: bool 
         is_fresh = bool(read_json(path).get("fresh"))
         event_number = submit_job(cluster, Submitted(folder.job, spec_fields, str(folder.root), is_fresh))
 
-    if not path.exists():
+    if not reads.exists(path):
         return event_number
     job = next(iter(cluster.jobs.values()))
     options = without_stamp(read_json(path))
@@ -131,7 +132,7 @@ async def forget_resume(cluster: Cluster, folder: RunFolder) -> None:
 
     The file also tells readers that verdict.json is from before the resume, so the verdict is written first.
     """
-    if not await asyncio.to_thread(folder.resume_request.exists):
+    if not await asyncio.to_thread(reads.exists, folder.resume_request):
         return
 
     for job in cluster.jobs.values():

@@ -15,19 +15,20 @@ from zrun.coordinator.embedded import read_spec
 from zrun.coordinator.journal.log import Entry
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.decisions.events import Event
 from zrun.migrations.events import upgrade_event
 
 
 def is_of_standing_cluster(folder: RunFolder) -> bool:
     """Whether the run can be read with `read_entries`, and has no journal of its own."""
-    return folder.environment_file.exists() and folder.events.exists() and not folder.journal.exists()
+    return reads.exists(folder.environment_file) and reads.exists(folder.events) and not reads.exists(folder.journal)
 
 
 def read_entries(job: str, folder: RunFolder) -> Iterator[Entry]:
     """Yield the entries in order, without those that cannot be decoded. Raises OSError, or UsageError for the spec."""
     _, spec = read_spec(folder)
-    incidents = [read_json(path) for path in sorted(folder.root.glob("incidents/*/incident.json"))]
+    incidents = [read_json(path) for path in sorted(reads.glob(folder.root, "incidents/*/incident.json"))]
     with folder.events.open("rb") as lines:
         for line in lines:
             # Decisions and remarks have no "event". The last line may be torn, and `FactsRestored` lacks its facts.

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host import atomic_files, private_files
+from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath, parse_location
 
 SUFFIX: Final = ".records"
@@ -67,6 +68,6 @@ def locate_for_writing(checkpoint_dir: str, run_dir: Path) -> StoragePath:
     A node with a run directory of its own has no link, and so leaves the checkpoints to the first node.
     """
     target = find_checkpoints(run_dir, checkpoint_dir)
-    if target is not None and (run_dir / checkpoint_dir).is_symlink():
+    if target is not None and reads.is_link(run_dir / checkpoint_dir):
         return target
     return parse_location(checkpoint_dir, run_dir)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host.atomic_files import fsync_folder
+from zrun.core.storage import reads
 
 TEMPORARY: Final = ".zrun-drill"
 """The name under which a new file is prepared, before it is renamed over a file in the same folder."""
@@ -30,7 +31,7 @@ def status(path: Path) -> os.stat_result | None:
 
 
 def is_folder(path: Path) -> bool:
-    return path.is_dir() and not path.is_symlink()
+    return reads.is_folder(path) and not reads.is_link(path)
 
 
 def tree(path: Path) -> Iterator[Path]:
@@ -50,7 +51,7 @@ def copy(source: Path, target: Path) -> None:
                 copy(child, target / child.name)
         else:
             shutil.copy2(source, target, follow_symlinks=False)
-        if not target.is_symlink():
+        if not reads.is_link(target):
             sync(target)
         copy_attributes(source, target)
     except OSError:
@@ -75,7 +76,7 @@ def copy_attributes(source: Path, target: Path) -> None:
 
 def sync(path: Path) -> None:
     """Make a file and its name survive the loss of the node."""
-    if not path.is_dir():
+    if not reads.is_folder(path):
         with path.open("rb") as file:
             os.fsync(file.fileno())
     fsync_folder(path.parent)
@@ -83,7 +84,7 @@ def sync(path: Path) -> None:
 
 def has_same_content(path: Path, other: Path) -> bool:
     """Compare the bytes, because a write through a memory map need not change a file's time."""
-    if not (path.is_file() and other.is_file()) or path.stat().st_size != other.stat().st_size:
+    if not (reads.is_file(path) and reads.is_file(other)) or path.stat().st_size != other.stat().st_size:
         return False
     with path.open("rb") as first, other.open("rb") as second:
         while block := first.read(_BLOCK):

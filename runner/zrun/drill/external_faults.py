@@ -20,6 +20,7 @@ from zrun.core.host import syscalls
 from zrun.core.ipc.injected_faults import Drill
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.drill.faults import ScheduledFault
 from zrun.drill.traces import RunTrace
 from zrun.formats.checkpoint.directory import scan
@@ -118,13 +119,13 @@ class ExternalInjector:
 
 def find_run(runs: Path, job: str = "") -> RunFolder | None:
     """Return the run of `job` in a drill's `--run-dir`, or without `job` any run, if it exists yet."""
-    folders = [path.parent for path in runs.glob(f"{job or '*'}/spec.json")]
+    folders = [path.parent for path in reads.glob(runs, f"{job or '*'}/spec.json")]
     return RunFolder(folders[0]) if folders else None
 
 
 def _flip_a_byte(checkpoint: Path) -> Path:
     """Flip a bit in the last byte of the largest shard, which is tensor data."""
-    path = max(checkpoint.glob("*.safetensors"), key=lambda file: file.stat().st_size)
+    path = max(reads.glob(checkpoint, "*.safetensors"), key=lambda file: file.stat().st_size)
     with path.open("r+b") as file:
         file.seek(-1, os.SEEK_END)
         last = file.read(1)[0]

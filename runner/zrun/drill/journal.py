@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from zrun.core.host import private_files
 from zrun.core.lenient_json import parse_objects
+from zrun.core.storage import reads
 
 JOURNAL: Final = "changes.jsonl"
 _LIFE_EVERY_S: Final = 1.0
@@ -76,7 +77,7 @@ class Journal:
         self.is_undone = False
         """Every file is back, so that only the kept originals remain to be deleted."""
 
-        if self.path.exists():
+        if reads.exists(self.path):
             for entry in parse_objects(self.path.read_bytes().splitlines()):
                 self._apply(entry)
 

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host import private_files
+from zrun.core.storage import reads
 from zrun.drill import copies
 from zrun.drill.file_calls import Change
 from zrun.drill.journal import Journal, Was, mirrored_path
@@ -107,7 +108,7 @@ class Originals:
     def _is_exempt(self, change: Change, path: Path) -> bool:
         """Whether the change need not be undone, as for a cache, a device, or shared memory directly in /dev/shm."""
         if path.is_relative_to(_SHM):
-            is_shared_memory = path.parent == _SHM and change is not Change.MAKE_FOLDER and not path.is_dir()
+            is_shared_memory = path.parent == _SHM and change is not Change.MAKE_FOLDER and not reads.is_folder(path)
             if is_shared_memory:
                 return True
         elif path.is_relative_to("/dev") or path.is_relative_to("/sys"):

@@ -29,6 +29,7 @@ import psutil
 
 from zrun.core.errors import Exit, UsageError, ZrunError
 from zrun.core.host import locks, private_files
+from zrun.core.storage import reads
 from zrun.drill.file_calls import FileCalls
 from zrun.drill.journal import JOURNAL, Journal
 from zrun.drill.originals import Originals
@@ -157,7 +158,7 @@ def only_drill(drills: Path, say: Say) -> Iterator[None]:
             locks.lock(handle, fcntl.LOCK_EX, path)
 
         # A journal is deleted once its files are back, so any that remains is that of an unfinished drill.
-        for folder in sorted(file.parent for file in drills.glob(f"*/{JOURNAL}")):
+        for folder in sorted(file.parent for file in reads.glob(drills, f"*/{JOURNAL}")):
             say(f"zrun: putting back the files that were changed by the unfinished drill in {folder}")
             journal = Journal(folder.resolve())
             with _uninterrupted():
@@ -214,7 +215,7 @@ class UnprotectedError(UsageError):
 def _require_restored(journal: Journal, problems: Sequence[str]) -> None:
     if problems:
         more = f", and {len(problems) - 1} more" if problems[1:] else ""
-        stores = [str(store) for store in (journal.originals_dir, *journal.stores) if store.exists()]
+        stores = [str(store) for store in (journal.originals_dir, *journal.stores) if reads.exists(store)]
         raise UnprotectedError(
             f"the drill could not put every file back: {problems[0]}{more}",
             f"the originals are below {' and '.join(stores or [str(journal.originals_dir)])}",

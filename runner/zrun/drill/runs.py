@@ -27,6 +27,7 @@ from zrun.core.ipc.injected_faults import Drill
 from zrun.core.lenient_json import parse_objects, read_json
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.core.storage import reads
 from zrun.drill.external_faults import ExternalInjector, find_run
 from zrun.drill.faults import ScheduledFault, injected_faults
 from zrun.drill.protection import Start
@@ -119,7 +120,7 @@ class RunResult:
 
     def ledger(self) -> list[Entry]:
         """Read the ledger."""
-        node = next(self.run.root.glob("node-*"), None) if self.run is not None else None
+        node = next(reads.glob(self.run.root, "node-*"), None) if self.run is not None else None
         # Any node's folder leads to the entries of all nodes. The attempt and rank (0, 0) matter only for writing.
         return Ledger(node, 0, 0).read() if node is not None else []
 
@@ -235,7 +236,7 @@ class Run:
             run_trace.keep_first_steps(self._request.steps)
 
         events = []
-        if run_folder is not None and run_folder.events.exists():
+        if run_folder is not None and reads.exists(run_folder.events):
             events = list(parse_objects(run_folder.events.read_bytes().splitlines()))
         injection_files = {
             fault.number: self._rank_settings.fired_dir / f"{fault.number}.json" for fault in self._faults
@@ -250,7 +251,9 @@ class Run:
             run=run_folder,
             verdict=read_json(run_folder.verdict_file) if run_folder else {},
             events=events,
-            injection_records={number: read_json(path) for number, path in injection_files.items() if path.exists()},
+            injection_records={
+                number: read_json(path) for number, path in injection_files.items() if reads.exists(path)
+            },
             has_timed_out=not in_time,
             ended_early=self._ended_early,
             training_count=len(self._traces.trainings()),
@@ -301,7 +304,7 @@ class Run:
 
     def _stop_leftover_jobs(self) -> None:
         """Stop the jobs that outlived their launch, which was killed or lost contact."""
-        for run in (RunFolder(path.parent) for path in self._runs_dir.glob("*/spec.json")):
+        for run in (RunFolder(path.parent) for path in reads.glob(self._runs_dir, "*/spec.json")):
             if read_json(run.verdict_file).get("state") not in FINAL:
                 self._stop_job(run.job)
 

@@ -7,6 +7,7 @@ the *control*, shows which files vary anyway.
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.drill import copies
 from zrun.drill.compare import FILES, Check, Difference
@@ -26,7 +27,7 @@ class SavedFiles:
     """
 
     def __init__(self, result: RunResult, aside: Path) -> None:
-        files = (path for path in copies.tree(aside) if path.is_file() and not path.is_symlink())
+        files = (path for path in copies.tree(aside) if reads.is_file(path) and not reads.is_link(path))
         # The script's /project/out/model.pt is now at ASIDE/project/out/model.pt.
         digests = {"/" / path.relative_to(aside): digest_tensors(path) for path in files}
         self.tensors = {path: tensors for path, tensors in digests.items() if tensors}

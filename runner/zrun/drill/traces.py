@@ -22,6 +22,7 @@ from typing import Any
 from zrun.core.ipc.events import RankEventReader
 from zrun.core.ipc.injected_faults import TRACE_SUFFIX
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.step_records import Part, StepRecord, Value
 
@@ -226,7 +227,7 @@ class TraceReader:
 
     def read(self) -> RunTrace:
         """Read the new lines of all jobs. Return the trace of the first job that has trained, or else an empty one."""
-        for path in sorted(self._folder.glob(f"*/*{TRACE_SUFFIX}")):
+        for path in sorted(reads.glob(self._folder, f"*/*{TRACE_SUFFIX}")):
             # The path ends in JOB/attempt-A.rank-R.jsonl.
             attempt, rank = (int(part.rpartition("-")[2]) for part in path.name.removesuffix(TRACE_SUFFIX).split("."))
             traced = self._jobs.setdefault(path.parent.name, RunTrace(path.parent.name))

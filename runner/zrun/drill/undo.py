@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from zrun.core.storage import reads
 from zrun.drill import copies
 from zrun.drill.journal import Journal, Was, mirrored_path
 
@@ -33,7 +34,7 @@ def put_back(journal: Journal, aside: Path, *, after_kill: bool = False) -> list
     `after_kill` says that the journal was left by a drill that was killed. The user may have worked on since, so a file
     that has changed after the kill stays as it is.
     """
-    if not journal.path.exists():
+    if not reads.exists(journal.path):
         return []
 
     problems: list[str] = []

@@ -19,6 +19,7 @@ from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder, read_plain
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 
 LAUNCH: Final = "launch.json"
 READ: Final = ".read"
@@ -42,7 +43,7 @@ def find_paths(arguments: Iterable[str], workdir: Path) -> dict[str, Path]:
 def take_sample(path: Path, size: int | None = None) -> str | None:
     """Return "SIZE:DIGEST" for a readable regular file, or for its first `size` bytes. It reads at most 1 MiB."""
     with suppress(OSError, ValueError):
-        if not path.is_file():
+        if not reads.is_file(path):
             return None
         with path.open("rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size if size is None else size

@@ -36,6 +36,7 @@ from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.release import RELEASE
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.core.storage import reads
 from zrun.formats.script_saves.ultralytics_calls import read_calls
 from zrun.launch import (
     command_record,
@@ -247,7 +248,12 @@ class CommandPart(RunObserver):
         """Return the value of `--resume=JOB` if it means no run of any launch. Only the first node must see those."""
         job = self._context.options.get("resume")
         runs_dir = Path(self._context.runs)
-        if not job or not self.is_first or RunFolder(runs_dir / job).spec_json.exists() or self._find_named_runs(job):
+        if (
+            not job
+            or not self.is_first
+            or reads.exists(RunFolder(runs_dir / job).spec_json)
+            or self._find_named_runs(job)
+        ):
             return None
         project_runs = split_runs.find_project_runs(runs_dir)  # a split run's folder there outlasts its directory
         split_ids = [folder.name for folder in list_or_empty(project_runs)] if project_runs else []
@@ -365,7 +371,7 @@ class CommandPart(RunObserver):
         if not self.is_first:
             return
 
-        saved = [file for file in finished_launches.saved_files(self.folder) if Path(file).exists()]
+        saved = [file for file in finished_launches.saved_files(self.folder) if reads.exists(Path(file))]
         results = launch_output.describe_results(self.folder)
         record = msgspec.structs.replace(self._make_record(self.folder), saved=saved, results=results)
         record.write(launch_record.locate(self.folder, self._node))

@@ -17,6 +17,7 @@ from zrun.core import env, split_runs
 from zrun.core.host import atomic_files
 from zrun.core.release import RELEASE
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.checkpoint.directory import CONTROL
 from zrun.spec.identity.invocation import Invocation
 from zrun.spec.identity.values import Identity
@@ -94,6 +95,6 @@ def _remove_if_unused(folder: RunFolder, control: Path) -> None:
         return
     control = control.resolve()
     # Every other entry is a folder on the way to the control folder, or a file directly in that.
-    entries = (path.resolve() for path in project_folder.rglob("*") if path != RunFolder(project_folder).gitignore)
-    if all(control.is_relative_to(path) or (path.parent == control and path.is_file()) for path in entries):
+    entries = (path.resolve() for path in reads.walk(project_folder) if path != RunFolder(project_folder).gitignore)
+    if all(control.is_relative_to(path) or (path.parent == control and reads.is_file(path)) for path in entries):
         shutil.rmtree(project_folder)

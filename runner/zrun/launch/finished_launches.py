@@ -23,6 +23,7 @@ from zrun.core.host.private_files import append_lines
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.storage.path import parse_location
 from zrun.decisions.views.decoding import last_attempt
 from zrun.formats.script_saves import history
@@ -96,7 +97,7 @@ class EarlierLaunch:
 
         # The other nodes learn of a skip only through this directory. If they share it, each has a record here.
         node_count = len(last_attempt(read_verdict(self.folder))["nodes"])
-        is_shared = len(list(self.folder.root.glob("launch-*.json"))) >= node_count
+        is_shared = len(list(reads.glob(self.folder.root, "launch-*.json"))) >= node_count
         return "" if is_shared else "the nodes share no run directory"
 
     def _replaced_checkpoints(self) -> Iterator[Path]:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from zrun.core import env
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings import secret_references
 from zrun.core.strings.redact import looks_secret
 from zrun.core.strings.scrubber import find_secrets
@@ -99,7 +100,7 @@ def _is_as_prepared(text: str, recorded: Value, reader: Reader, workdir: Path) -
     if recorded.is_written:
         return reader.value(text, "", by_command=True).content == recorded.content
     if recorded.content:  # any other Value has a content only if it names a temporary file or folder
-        return (workdir / _path_in(text)).exists()
+        return reads.exists(workdir / _path_in(text))
     return True
 
 

@@ -20,6 +20,7 @@ from typing import Final
 from zrun.core.host import procfs
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.logs import files as logs
 from zrun.launch.streams.layout import NAMES
 
@@ -31,7 +32,7 @@ def describe_results(folder: RunFolder) -> dict[str, tuple[int, str]]:
     results = {}
     for file in _marked_results(folder):
         with suppress(OSError):
-            if Path(file).is_file():
+            if reads.is_file(Path(file)):
                 size = Path(file).stat().st_size
                 results[file] = (size, _digest_before(file, size))
     return results
@@ -42,7 +43,7 @@ def _marked_results(folder: RunFolder) -> list[str]:
 
     For each, a rank has left a flag file with its path. The empty ones of release 0.4.0 are skipped.
     """
-    flags = folder.result_flag("").parent.glob("result-*")
+    flags = reads.glob(folder.result_flag("").parent, "result-*")
     return sorted(filter(None, map(procfs.read_or_empty, flags)))
 
 
@@ -54,7 +55,7 @@ def lost_results(results: dict[str, tuple[int, str]]) -> list[str]:
     lost = []
     for file, (size, digest) in results.items():
         try:
-            if not Path(file).is_file() or _digest_before(file, size) != digest:
+            if not reads.is_file(Path(file)) or _digest_before(file, size) != digest:
                 lost.append(file)
         except OSError:
             lost.append(file)

@@ -9,6 +9,7 @@ from zrun.core.host.file_system import ends_with_container
 from zrun.core.host.procfs import list_or_empty
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.checkpoint.directory import scan
 from zrun.launch import runs
 from zrun.launch.supervisor import slurm_job
@@ -69,7 +70,7 @@ def describe_left_checkpoints(folder: RunFolder, spec: JobSpec) -> str:
     saves = []
     for job, directory in list_split_checkpoints(folder.root.parent, spec).items():
         with suppress(OSError):
-            if not (folder.root.parent / job).exists():
+            if not reads.exists(folder.root.parent / job):
                 manifests = (checkpoint.manifest for checkpoint in scan(directory, tensors=False))
                 saves += [(manifest.saved_at, job, directory) for manifest in manifests if manifest]
     if not saves:

@@ -20,6 +20,7 @@ from zrun.core.lenient_json import parse_objects
 from zrun.core.moves import Move, possible_moves
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
+from zrun.core.storage import reads
 
 _RECORDS: Final = ("node-*/saved-work.jsonl", "node-*/inputs.jsonl", "audit/**/*.json", "launch-*.json", "verdict.json")
 """The files whose paths decide what a resume reads, compares, moves aside or deletes."""
@@ -67,7 +68,7 @@ def settle(folder: RunFolder, spec: dict[str, Any]) -> Move | None:
     move = find_move(folder, spec)
     if original is None or move is None:
         return None
-    is_copy = RunFolder(original).spec_json.exists() and not is_same_folder(original, folder.root)
+    is_copy = reads.exists(RunFolder(original).spec_json) and not is_same_folder(original, folder.root)
     if is_copy:
         _check_separate_checkpoints(folder, RunFolder(original), spec)
 
@@ -77,7 +78,7 @@ def settle(folder: RunFolder, spec: dict[str, Any]) -> Move | None:
             folder.coordinator_address_file.unlink(missing_ok=True)
         _move_result_flags(folder, move)
         for pattern in _RECORDS:
-            for file in folder.root.glob(pattern):
+            for file in reads.glob(folder.root, pattern):
                 _rewrite_lines(file, move)
         # A launch that is killed before this leaves the work to the next.
         atomic_files.write_bytes(folder.root / _PLACE, os.fsencode(folder.root.absolute()))

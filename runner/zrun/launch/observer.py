@@ -13,6 +13,7 @@ from zrun.core import split_runs
 from zrun.core.ipc.command_folder import OUTCOME_FILE
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.core.storage import reads
 from zrun.formats.checkpoint.directory import CONTROL
 from zrun.launch import skim
 
@@ -44,7 +45,7 @@ class RunObserver:
 def has_only_launched(folder: RunFolder) -> bool:
     """Whether a job's command has ended, and left all training to launches that were jobs of their own."""
     # This file has the command's exit status, and is written only if the command has launched.
-    if not (folder.root / OUTCOME_FILE).exists():
+    if not reads.exists(folder.root / OUTCOME_FILE):
         return False
     return not _has_work(folder)
 
@@ -64,7 +65,7 @@ def is_needless_stage(folder: RunFolder) -> bool:
 
 def _has_work(folder: RunFolder) -> bool:
     # `preserved` holds files of the script that zrun has kept from being lost.
-    entries = {entry for place in (folder.checkpoints, folder.root / "preserved") for entry in place.glob("*")}
+    entries = {entry for place in (folder.checkpoints, folder.root / "preserved") for entry in reads.glob(place, "*")}
     if split_runs.find_project_folder(folder.root) is not None:
         entries.discard(folder.checkpoints / CONTROL)  # the launch itself has left its record there
     return has_stepped(folder) or bool(entries)
@@ -72,7 +73,7 @@ def _has_work(folder: RunFolder) -> bool:
 
 def has_unfinished_launch(runs_dir: Path, name: str) -> bool:
     """Whether the command of the job `name` has made a launch that it may now resume."""
-    for folder in map(RunFolder, runs_dir.glob(f"{name}-*")):
+    for folder in map(RunFolder, reads.glob(runs_dir, f"{name}-*")):
         # A launch's name begins with its command's. An unrelated job may have such a name, but was not taken over.
         torchrun = read_spec(folder)["torchrun"] if skim.read_name(folder).startswith(f"{name}-") else None
         if torchrun and torchrun["taken_over"] and read_state(folder) != JobState.SUCCEEDED:

@@ -19,6 +19,7 @@ from zrun.core.host.file_system import is_network
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.launch import moved_runs, skim
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -42,7 +43,7 @@ def find_runs_where(runs: Path, is_wanted: Callable[[str], bool]) -> list[RunFol
     """Like `find_runs`, for any name that `is_wanted` accepts."""
     dated_runs: list[tuple[int, RunFolder]] = []
     try:
-        entries = list(runs.iterdir()) if runs.is_dir() else []
+        entries = list(runs.iterdir()) if reads.is_folder(runs) else []
     except OSError as error:
         why = f"the runs in {runs} cannot be read: {error.strerror}"
         raise UsageError(why, "choose another directory with `zrun launch --run-dir FOLDER`") from error
@@ -166,7 +167,7 @@ def edited_sources(folder: RunFolder) -> list[str]:
     # Rank 0 has recorded a digest of each file that it read.
     recorded = sources.read(sources.locate(folder.root, 0))
     # A file that a rank has written itself is marked as a result. Its change is no edit.
-    inputs = {file: digest for file, digest in recorded.items() if not folder.result_flag(file).exists()}
+    inputs = {file: digest for file, digest in recorded.items() if not reads.exists(folder.result_flag(file))}
     inputs = moved_runs.translate(folder, inputs)
     return sources.find_edited_files(inputs, sources.hash_files(inputs))
 

@@ -17,6 +17,7 @@ from zrun.core.host.shared_files import make_shared_folder
 from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.core.storage import reads
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.directory import CONTROL
 from zrun.spec.job import JobSpec
@@ -60,10 +61,12 @@ def _can_hold_runs(folder: Path) -> bool:
     """Try whether the place has locks and keeps a token private, which a mounted bucket or an SMB share may not."""
     try:
         make_shared_folder(folder.parent)
-        with named_probe(folder if folder.is_dir() else folder.parent) as (handle, path):
+        with named_probe(folder if reads.is_folder(folder) else folder.parent) as (handle, path):
             locks.lock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB, folder)
             is_private = not path.stat().st_mode & 0o077
     except (OSError, UsageError):
         return False
     # Another user's run cannot be continued in place, but can be adopted from its checkpoints.
-    return is_private and not any(describe_foreign_ownership(run) for run in list_or_empty(folder) if run.is_dir())
+    return is_private and not any(
+        describe_foreign_ownership(run) for run in list_or_empty(folder) if reads.is_folder(run)
+    )

@@ -31,6 +31,7 @@ from zrun.core.moves import possible_moves
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.core.storage import reads
 from zrun.core.storage.path import parse_location
 from zrun.core.strings.formatting import format_list
 from zrun.core.task_files import task_number_file
@@ -174,7 +175,7 @@ class Command:
 
     def resume_advice(self, job: str) -> str:
         """Return how to continue a run that has checkpoints in `checkpoint.dir`, or "" if that is impossible."""
-        possible = (self.runs_dir / job).is_dir() or self._checkpoint_dir(job) is not None
+        possible = reads.is_folder(self.runs_dir / job) or self._checkpoint_dir(job) is not None
         return f"resume that run with --resume={job}" if possible else ""
 
     # Comparing the command with earlier runs
@@ -195,7 +196,9 @@ class Command:
         # If the run has moved, the working directory and `checkpoint.dir` may have moved with it.
         recorded = record.folder
         folder = RunFolder(self.runs_dir / recorded.job)
-        moves = possible_moves(recorded.root, folder.root) if folder != recorded and folder.spec_json.exists() else ()
+        moves = (
+            possible_moves(recorded.root, folder.root) if folder != recorded and reads.exists(folder.spec_json) else ()
+        )
         for identity in (self.invocation.identity, *map(self.invocation.identity_before, moves)):
             if identity.settings == record.identity.settings:
                 # The record holds only hashes, salted with its run's id, so ours must be hashed alike.
@@ -353,10 +356,10 @@ class Command:
 
     def _is_own_lost_run(self, record: CommandRecord) -> bool:
         """Whether the recorded run has lost its directory, and its command counts as this one."""
-        if RunFolder(self.runs_dir / record.folder.job).spec_json.exists():
+        if reads.exists(RunFolder(self.runs_dir / record.folder.job).spec_json):
             return False
         # A run inside `checkpoint.dir` is as good as lost to a command that keeps its runs elsewhere.
-        if not runs_on_volume.is_on_volume(record.folder.root.parent) and record.folder.spec_json.exists():
+        if not runs_on_volume.is_on_volume(record.folder.root.parent) and reads.exists(record.folder.spec_json):
             return False
         # The record does not name its Slurm job, so only a requeue shows that this job may have made it.
         if self._has_hidden_arguments() and self.slurm is not None and not self.slurm.requeue_count:

@@ -26,6 +26,7 @@ from zrun.core import support
 from zrun.core.errors import SpecError
 from zrun.core.host.syscalls import kill_group
 from zrun.core.interpreters import active_python, is_installed_apart
+from zrun.core.storage import reads
 from zrun.spec.field_types.kinds import suggest_closest
 from zrun.spec.job import JobSpec
 from zrun.spec.syntax.nodes import MappingNode, Node
@@ -64,14 +65,14 @@ def find(root: MappingNode, *keys: str) -> Span:
 def check_machine(spec: JobSpec, root: MappingNode, caller: Mapping[str, str], problems: Problems) -> None:
     """Add a problem for each missing prerequisite. Raises SpecError for an unsupported Python or torch."""
     workdir = Path(spec.workdir)
-    if reason := _why_missing(workdir.is_dir, "no folder"):
+    if reason := _why_missing(reads.is_folder, workdir, "no folder"):
         problems.add(find(root, "workdir"), f"workdir: {reason} {spec.workdir}")
         return
 
     program_on_path = "/" not in spec.run[0] and shutil.which(spec.run[0], path={**caller, **spec.env}.get("PATH"))
     # A module needs no file in the workdir. Nor does a program on PATH, if `launcher: exec` allows running it.
     needs_file = spec.run[0] != "-m" and not (program_on_path and spec.launcher == "exec")
-    if needs_file and (reason := _why_missing((workdir / spec.run[0]).is_file, "no file")):
+    if needs_file and (reason := _why_missing(reads.is_file, workdir / spec.run[0], "no file")):
         hint = f"to run {program_on_path} once per rank, set launcher: exec" if program_on_path else _script_hint(spec)
         problems.add(find(root, "run"), f"run: {reason} {workdir / spec.run[0]}", suggestion=hint)
     _check_python(spec, find(root, "python"), caller, problems)
@@ -131,10 +132,10 @@ def _find_unexpanded(place: str) -> str:
     return ""
 
 
-def _why_missing(exists: Callable[[], bool], otherwise: str) -> str:
+def _why_missing(exists: Callable[[Path], bool], path: Path, otherwise: str) -> str:
     """Return "" if a path exists, and else the text `otherwise`, with the error if the path is inaccessible."""
     try:
-        return "" if exists() else otherwise
+        return "" if exists(path) else otherwise
     except OSError as error:
         return f"{otherwise} ({error.strerror}):"
 
@@ -150,7 +151,7 @@ def _script_hint(spec: JobSpec) -> str:
 def _check_python(spec: JobSpec, span: Span, caller: Mapping[str, str], problems: Problems) -> None:
     python = spec.python or sys.executable
     if "/" in python:
-        if reason := _why_missing(Path(python).is_file, "no file"):
+        if reason := _why_missing(reads.is_file, Path(python), "no file"):
             problems.add(span, f"python: {reason} {python}", suggestion="create the environment first")
             return
     elif shutil.which(python, path=caller.get("PATH")) is None:

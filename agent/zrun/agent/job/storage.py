@@ -16,6 +16,7 @@ from zrun.core.host.deleted_files import DeletionWatch
 from zrun.core.host.private_files import make_folder, make_unversioned_folder, write_text
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats import requeue_hold
 from zrun.formats.script_saves import output_folders, rescue_files
 from zrun.formats.script_saves.ledger import Ledger
@@ -45,7 +46,7 @@ class JobStorage(RunStorage):
         try:
             self.thread.call(partial(make_folder, self.node_dir))
             # A lock file shows that an earlier agent's shim has run this job here, and may have left processes behind.
-            self.shim_was_here = self.thread.call(self.lock_path.exists)
+            self.shim_was_here = self.thread.call(lambda: reads.exists(self.lock_path))
         except StorageStalledError:
             self.shim_was_here = True  # a new shim finds out, once the storage answers
         except OSError:

@@ -9,6 +9,7 @@ import torch
 from zrun.convert.hugging_face.model import build_empty_model, find_misfits, refuse_misfits
 from zrun.convert.lazy import has_data, materialize
 from zrun.core.errors import CheckpointError
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 
 HINT: Final = "use --format torch, and load that into the model as the script builds it"
@@ -80,4 +81,4 @@ def without_initialization(config: dict[str, Any]) -> dict[str, Any]:
 
 def is_missing_folder(source: str) -> bool:
     """Return whether `source` is a folder that does not exist. A relative name may be that of a model on the Hub."""
-    return Path(source).is_absolute() and not Path(source).is_dir()
+    return Path(source).is_absolute() and not reads.is_folder(Path(source))

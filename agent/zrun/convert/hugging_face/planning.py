@@ -15,6 +15,7 @@ from zrun.convert.hugging_face.files import Files
 from zrun.convert.hugging_face.model import add_model
 from zrun.convert.state_dicts import StateDicts
 from zrun.core.errors import CheckpointError, UsageError
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 
 
@@ -92,7 +93,7 @@ def _read_module(saved: StateDicts, component: str, module: str, warnings: list[
 
 
 def _read_config(path: Path) -> dict[str, Any]:
-    path = path / "config.json" if path.is_dir() else path
+    path = path / "config.json" if reads.is_folder(path) else path
     hint = "pass the model's config.json or its directory"
     try:
         config = json.loads(path.read_bytes())

@@ -71,7 +71,7 @@ class StepFolders:
     def make_way_for(self, step: int) -> Path:
         """Return the folder in which to save `step`, once any earlier save has been moved out of the way."""
         folder = self.root / f"step-{step:06d}"
-        if self.is_writer() and folder.exists():
+        if self.is_writer() and reads.exists(folder):
             # This step has been saved before. Rename that folder to `unusable-...`, so that the two saves do not mix.
             rename_skipped(Selection(None, skipped=[{"path": str(folder), "reason": "saved again"}]))
         self._sealed.barrier()
@@ -107,7 +107,7 @@ def _find_added(checkpoint: Path) -> list[str]:
     known_paths = {seal.seal_path(checkpoint)}
     if stored_seal:
         known_paths.update(checkpoint / file.path for file in stored_seal.files)
-    files = (path for path in checkpoint.rglob("*") if path.is_symlink() or not path.is_dir())
+    files = (path for path in reads.walk(checkpoint) if reads.is_link(path) or not reads.is_folder(path))
     return sorted(str(path.relative_to(checkpoint)) for path in files if path not in known_paths)
 
 

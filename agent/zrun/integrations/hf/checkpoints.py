@@ -51,7 +51,7 @@ def to_candidate(folder: Path) -> Candidate:
 
 
 def has_only_adapter(folder: Path) -> bool:
-    return [name for name in _MODEL_FILES if (folder / name).exists()] == [ADAPTER]
+    return [name for name in _MODEL_FILES if reads.exists(folder / name)] == [ADAPTER]
 
 
 def find_defect(folder: Path, world_size: int) -> str | None:
@@ -66,7 +66,7 @@ def find_defect(folder: Path, world_size: int) -> str | None:
     for names in required:
         if not any(fnmatch.filter(present_names, name) for name in names):
             return f"{' or '.join(names[:2])} is missing: the save was interrupted or has an unsupported format"
-    files = filter(Path.is_file, sorted(folder.rglob("*")))
+    files = filter(reads.is_file, sorted(reads.walk(folder)))
     return next(filter(None, map(_find_file_defect, files)), None)
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.hooks.patches import Patches
+from zrun.core.storage import reads
 from zrun.integrations.hf import checkpoints
 from zrun.restart.saves.save_adapter import StagedSaves
 from zrun.restart.script_saves import staging
@@ -43,7 +44,7 @@ class TrainerSaves(StagedSaves):
         with _set_for_now(args, "output_dir", str(path.parent)), _set_for_now(args, "push_to_hub", value=False):
             trainer._save_checkpoint(trainer.model_wrapped, trial=None)  # noqa: SLF001 - it has no public name
         # Trainer has stored the changed arguments, so replace them with the real ones.
-        if args.should_save and (path / _ARGUMENTS_FILE).exists():
+        if args.should_save and reads.exists(path / _ARGUMENTS_FILE):
             torch.save(args, path / _ARGUMENTS_FILE)
 
     def published(self) -> None:

@@ -26,7 +26,7 @@ def checkpoint_dirs(trainer: Any) -> list[Path]:
         folders.append(folder)
         # Lightning's loggers number their folders, so an earlier attempt may have saved in another `version_N`.
         if _VERSION.fullmatch(folder.parent.name):
-            folders += sorted(folder.parent.parent.glob(f"version_*/{folder.name}"))
+            folders += sorted(reads.glob(folder.parent.parent, f"version_*/{folder.name}"))
     return list(dict.fromkeys(folders))
 
 
@@ -48,7 +48,7 @@ def list_checkpoints(folders: list[Path]) -> list[Candidate]:
 
 def _list_dir(folder: Path) -> list[Path]:
     entries = reads.read_or_fail_attempt(folder, lambda: reads.list_folder(folder))
-    return [entry for entry in entries if entry.suffix == ".ckpt" and not entry.is_symlink()]
+    return [entry for entry in entries if entry.suffix == ".ckpt" and not reads.is_link(entry)]
 
 
 def to_candidate(path: Path) -> Candidate:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.storage import reads
 from zrun.restart.script_saves.extra_saves import is_remote
 
 _PATHS: Final = ("best_model_path", "kth_best_model_path", "last_model_path")
@@ -46,8 +47,8 @@ def _link(path: str, old_folder: str, new_folder: str) -> str:
         target = Path(new_folder) / source.relative_to(old_folder)
         source.lstat()  # raises if it is gone
         target.parent.mkdir(parents=True, exist_ok=True)
-        for entry in (source, *source.parent.glob(f".{glob.escape(source.name)}.zrun-*")):
-            if entry.is_dir() and not entry.is_symlink():
+        for entry in (source, *reads.glob(source.parent, f".{glob.escape(source.name)}.zrun-*")):
+            if reads.is_folder(entry) and not reads.is_link(entry):
                 _link_folder(entry, target.with_name(entry.name))
             else:
                 os.link(entry, target.with_name(entry.name), follow_symlinks=False)

@@ -159,7 +159,7 @@ class _Trainings:
 
     def _advise_on_best(self, call: Call) -> None:
         best = call.last.with_name("best.pt")
-        if self._rank.rank == 0 and best.is_file() and file_types.is_complete(best):
+        if self._rank.rank == 0 and reads.is_file(best) and file_types.is_complete(best):
             self._rank.warn(
                 f"Ultralytics starts over, because the fault has cut off {call.last}. To continue from its best epoch "
                 f"instead, run `zrun stop {env.get(env.JOB)}` and then `{_resume_command(best)}`, or name that file's "
@@ -201,7 +201,7 @@ class _Trainings:
 
         if training.resumed_by_zrun is None:
             old_digest = (
-                digest.take_digest(last, self._tracker.paused) if training.is_recorded and last.exists() else None
+                digest.take_digest(last, self._tracker.paused) if training.is_recorded and reads.exists(last) else None
             )
             self._record(
                 training, ultralytics_calls.BEGAN, last=str(last), found=old_digest, has_twin=training.has_twin

@@ -10,6 +10,7 @@ from functools import cached_property
 from pathlib import Path
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.formats.script_saves import history, kept_files
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.child_saves.description import Description
@@ -39,7 +40,7 @@ class ChildPreserver:
         self.is_busy = True
         try:
             file = self._unloaded_files.pop(path, None)
-            if file is not None and path.is_file():
+            if file is not None and reads.is_file(path):
                 store = Path(env.get(env.RUN_DIR) or self._training.node_dir, kept_files.STORE)
                 backup_name = kept_files.name_in(file.attempt, path, Path.cwd())  # such as attempt-1/out/last.pt
                 # The backup goes into the store or, if that fails, into a folder beside the file.

@@ -18,6 +18,7 @@ from typing import Any, Final
 from zrun.core.guard import Guard
 from zrun.core.hooks import patches
 from zrun.core.ipc.heartbeat_reader import HeartbeatReader
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.file_types import Holds
 from zrun.formats.script_saves.ledger import Entry, Ledger
@@ -27,7 +28,7 @@ from zrun.restart.child_saves.earlier_saves import is_in_series, ranks_save_weig
 from zrun.restart.child_saves.preservation import ChildPreserver
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.contents import Trained, contents_of
-from zrun.restart.script_saves.file_events import Operation, event_of, real_path
+from zrun.restart.script_saves.file_events import Operation, event_of, path_of_file
 from zrun.watch.objects import digests
 from zrun.watch.steps.training import training_of
 
@@ -48,7 +49,7 @@ def report_save(value: object, file: object, guard: Guard) -> None:
     writer = _find_writer(guard)
     if writer is None:
         return
-    path = real_path(file) or real_path(getattr(file, "name", None))
+    path = path_of_file(file)
     if path is None:  # a buffer in memory, such as a BytesIO
         return
     if path.suffix == ".distcp":  # a file of torch's `async_save`, which the rank follows itself
@@ -73,7 +74,7 @@ def _find_writer(guard: Guard) -> "_Writer | None":
     # A rank that trains leaves a description of its training under its pid.
     training = description.read(os.getppid()) or (parent and description.read(parent.pid))
     # The child needs the weights' shapes to recognize a save, and the rank's heartbeat to tell its step.
-    if not training or not training.shapes or not Path(training.heartbeat).exists():
+    if not training or not training.shapes or not reads.exists(Path(training.heartbeat)):
         return None
 
     _writers[os.getpid()] = _Writer(training, guard)
@@ -171,7 +172,7 @@ class _Writer:
 
     def _queue_file(self, value: object, holds: Holds, path: Path) -> None:
         kind = file_types.kind_of_value(value, path)
-        fields = {"path": str(path), "kind": kind, "holds": holds, "new": not path.exists()}
+        fields = {"path": str(path), "kind": kind, "holds": holds, "new": not reads.exists(path)}
         # The file is not from the script's set-up. It has no save id, which marks it as saved in the background.
         self._waiting.append(("written", fields | {"setup": False, "save": None}))
 
@@ -219,7 +220,7 @@ class _Writer:
             for path in kept_files.files_of(event.path):
                 target = event.target / path.relative_to(event.path)
                 self._preserver.preserve(target, in_place=False)
-                self._enter_change("moved", path, target=str(target), new=not target.exists())
+                self._enter_change("moved", path, target=str(target), new=not reads.exists(target))
         elif event.changes():  # a removal
             for path in kept_files.files_of(event.path):
                 self._preserver.preserve(path, in_place=False)

@@ -13,6 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.source_record import MAX_SETTINGS_BYTES
 
@@ -77,7 +78,7 @@ def _read_script(file: str) -> str:
     """Return the text with its continued lines joined, or "" for a binary, a Python program or a missing file."""
     with suppress(OSError):
         path = Path(file)
-        if path.suffix != ".py" and path.is_file() and path.stat().st_size <= MAX_SETTINGS_BYTES:
+        if path.suffix != ".py" and reads.is_file(path) and path.stat().st_size <= MAX_SETTINGS_BYTES:
             content = path.read_bytes()
             return "" if b"\0" in content else os.fsdecode(content).replace("\\\n", "")
     return ""

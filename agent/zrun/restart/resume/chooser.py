@@ -212,7 +212,7 @@ def rename_skipped(chosen: Selection) -> list[str]:
             seal_file = seal.seal_path(path)
             moves.move(path, target)
             # A folder's seal has moved with it. A file's seal lies beside it, and would be left behind.
-            if not target.is_dir():
+            if not reads.is_folder(target):
                 seal_file.unlink(missing_ok=True)
             messages.append(f"{path.name} was skipped ({skipped['reason']}) and renamed to {target.name}")
         except OSError as error:

@@ -9,6 +9,7 @@ import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.core.host.atomic_files import write_bytes
+from zrun.core.storage import reads
 
 _NAME: Final = "zrun-rank-"
 
@@ -33,12 +34,12 @@ def read(checkpoint: Path, rank: int, digest: str) -> Any:
 
 def remove_orphans(folder: Path) -> None:
     """Remove the files of checkpoints that the framework has deleted."""
-    for path in folder.glob(f".*.{_NAME}*"):
+    for path in reads.glob(folder, f".*.{_NAME}*"):
         checkpoint_name = path.name.removeprefix(".").rpartition(f".{_NAME}")[0]
-        if not (folder / checkpoint_name).exists():
+        if not reads.exists(folder / checkpoint_name):
             path.unlink(missing_ok=True)
 
 
 def _path(checkpoint: Path, rank: int) -> Path:
     name = f"{_NAME}{rank}"
-    return checkpoint / name if checkpoint.is_dir() else checkpoint.with_name(f".{checkpoint.name}.{name}")
+    return checkpoint / name if reads.is_folder(checkpoint) else checkpoint.with_name(f".{checkpoint.name}.{name}")

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from zrun.core.storage import reads
 from zrun.restart.models.module import index_module
 
 
@@ -21,7 +22,7 @@ def reload(checkpoint: Path, wrapped: Any) -> dict[str, torch.Tensor]:
     if (
         modeling is None
         or not isinstance(model, modeling.PreTrainedModel)
-        or not (checkpoint / "config.json").is_file()
+        or not reads.is_file(checkpoint / "config.json")
     ):
         return {}
     with torch.random.fork_rng(devices=[]):

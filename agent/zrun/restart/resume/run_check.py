@@ -23,6 +23,7 @@ from zrun.core.diagnosis.risks import ANOTHER_TRAINING, EDITED_TRAINING, UNFINIS
 from zrun.core.host.private_files import write_text
 from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
 from zrun.formats import other_runs
@@ -60,7 +61,7 @@ class RunCheck:
         if self._auto_resume_marker:
             self._refuse(self._auto_resume_marker, difference)
 
-        is_requeue = RunFolder(Path(env.get(env.RUN_DIR))).requeue_marker.exists()
+        is_requeue = reads.exists(RunFolder(Path(env.get(env.RUN_DIR))).requeue_marker)
         if not is_requeue or "code" in self._rank.settings.allow_changed:
             return
         edited = edits_of(self._rank).list_since(interrupted.attempt)

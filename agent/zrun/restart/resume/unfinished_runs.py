@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats import other_runs
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.resume import call_history, settings
@@ -34,7 +35,7 @@ def find_run_of(call: Call, optimizer_settings: Mapping[str, str], folder: RunFo
 def _has_same_output(call: Call, training: TrainingRecord) -> bool:
     """Whether both trainings write to the same existing folder, and their models' tensors have the same shapes."""
     # Lightning's default folder is new each time, but is always recorded as `version_N`. `is_dir` rules that name out.
-    is_same_folder = call.directory == training.call.directory and Path(call.directory).is_dir()
+    is_same_folder = call.directory == training.call.directory and reads.is_folder(Path(call.directory))
     return is_same_folder and call.settings.get(settings.SHAPES) == training.settings.get(settings.SHAPES)
 
 

@@ -23,6 +23,7 @@ from zrun.core.host.file_system import free_bytes
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.settings import RankSettings
+from zrun.core.storage import reads
 from zrun.restart.saves.adapter_calls import (
     NOT_SAVED,
     ExtraSaveOutcome,
@@ -202,14 +203,14 @@ class ProgramSaver(Saver):
         if self._superseding_save is not None and not self._adapter.is_writing():
             path, step = self._superseding_save
             self._superseding_save = None
-            if is_remote(path) or Path(path).exists():
+            if is_remote(path) or reads.exists(Path(path)):
                 delete_superseded_saves(self._adapter, path, step)
 
     def _has_room(self) -> bool:
         """Return whether the disk has room to spare. Some programs never delete a checkpoint."""
         newest = Path(self._newest_path)
         with contextlib.suppress(OSError):
-            size = sum(path.stat().st_size for path in (newest, *newest.rglob("*"))) if self._newest_path else 0
+            size = sum(path.stat().st_size for path in (newest, *reads.walk(newest))) if self._newest_path else 0
             if 0 <= free_bytes(newest) < _FREE_COPIES * size:  # -1 means that the free space is unknown
                 self._rank.warn(f"zrun asks for no extra save, because the disk of {newest} is nearly full")
                 return False

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import is_metrics
 from zrun.formats.script_saves.ledger import Entry, Ledger
@@ -126,7 +127,7 @@ class OpenOutputs:
 
         self._appends.seen_base_names.add(path.name)
         # Shared memory in /dev/shm, zrun's files and a deleted temporary file are no output of the script.
-        if not str(path).startswith(("/dev/", *self._appends.own_dirs)) and path.exists():
+        if not str(path).startswith(("/dev/", *self._appends.own_dirs)) and reads.exists(path):
             self._ledger.append("open", path=str(path))
 
     def warn_of_rerun(self, earlier: list[Entry]) -> None:
@@ -135,7 +136,7 @@ class OpenOutputs:
         if self._rank.rank != 0 or any(entry["event"] in ("stepped", "session") for entry in earlier):
             return
         paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
-        if names := sorted(path.name for path in paths if path.exists()):
+        if names := sorted(path.name for path in paths if reads.exists(path)):
             listed = format_list(names, 3)
             self._rank.warn(
                 f"the script runs again from its first line, so it may write the same rows to {listed} again"

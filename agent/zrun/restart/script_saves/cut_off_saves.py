@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from zrun.core.storage import moves
+from zrun.core.storage import moves, reads
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.saves import Save, find_missing_file
 from zrun.restart.script_saves.latest import is_complete, without_trailing_files
@@ -22,7 +22,9 @@ from zrun.restart.script_saves.latest import is_complete, without_trailing_files
 def find_defect(save: Save, saves: Sequence[Save]) -> str:
     """Say which file is truncated, or is missing although the job's other `saves` have it. Return "" if none is."""
     lacking = find_missing_file(save, saves)
-    incomplete_names = [path.name for path in save.state_files if path.exists() and not file_types.is_complete(path)]
+    incomplete_names = [
+        path.name for path in save.state_files if reads.exists(path) and not file_types.is_complete(path)
+    ]
     if incomplete_names:
         return f"has an incomplete {incomplete_names[0]}"
     return f"lacks {lacking}" if lacking else ""
@@ -61,7 +63,7 @@ def set_aside(save: Save, preserved: Path) -> list[Path]:
         name = Path(f"attempt-{save.id.attempt}", f"unfinished-step-{save.id.step}", path.name)
         # It goes into the folder `preserved`, or failing that, near `path`. If either target exists, it has been moved.
         places = kept_files.places(preserved, name, path.parent)
-        if path.exists() and not any(map(Path.exists, places)):
+        if reads.exists(path) and not any(map(reads.exists, places)):
             with contextlib.suppress(OSError):
                 moved.append(kept_files.keep(path, places, moves.move))
     return moved
@@ -72,10 +74,12 @@ def _is_shared_parent(folder: Path, numbered_folders: Sequence[Path], save: Save
     if not any(folder in other.parents for other in numbered_folders):
         return False
     with contextlib.suppress(OSError):  # another rank has moved it
-        return any(path.is_dir() and path not in save.created_folders for path in folder.iterdir())
+        return any(reads.is_folder(path) and path not in save.created_folders for path in folder.iterdir())
     return False
 
 
 def _belongs_to(folder: Path, save: Save) -> bool:
     """Whether the folder has a file of the save, or is still empty. One with only other files, such as logs, stays."""
-    return any(path.is_relative_to(folder) for path in save.files) or (folder.is_dir() and not any(folder.iterdir()))
+    return any(path.is_relative_to(folder) for path in save.files) or (
+        reads.is_folder(folder) and not any(folder.iterdir())
+    )

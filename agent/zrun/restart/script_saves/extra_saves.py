@@ -230,7 +230,9 @@ class ExtraSaves:
     def _delete_local(self, path: Path) -> None:
         self.scratch.discard(path)
         self.deleted_paths.add(path)
-        for companion in path.parent.glob(f".{glob.escape(path.name)}.zrun-*"):  # ZrunCallback's seal and rank files
+        for companion in reads.glob(
+            path.parent, f".{glob.escape(path.name)}.zrun-*"
+        ):  # ZrunCallback's seal and rank files
             companion.unlink(missing_ok=True)
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.ipc.injected_faults import Drill
+from zrun.core.storage import reads
 from zrun.formats.script_saves.file_types import Holds, Kind, kind_of_name
 from zrun.formats.script_saves.kept_files import is_folder
 
@@ -106,6 +107,14 @@ def real_path(name: Any) -> Path | None:
         return None
 
 
+def path_of_file(file: object) -> Path | None:
+    """Return the real path of what a save writes to, which is given as a name or as a stream. None if it has none."""
+    # Since Python 3.13, the member of a zip file has a `name` too, but that is its name inside the archive.
+    if type(file).__module__ == "zipfile":
+        return None
+    return real_path(file) or real_path(getattr(file, "name", None))
+
+
 # Python's audit events
 
 _ENTRY_OPERATIONS: Final = {
@@ -146,7 +155,7 @@ def linking_of(args: tuple[Any, ...]) -> FileEvent | None:
 
 
 def _renaming(source: Path | None, target: Path | None) -> FileEvent | None:
-    if source is None or target is None or source == target or not source.exists():
+    if source is None or target is None or source == target or not reads.exists(source):
         return None
     return FileEvent(Operation.MOVE, source, kind=kind_of_name(target), target=target)
 
@@ -156,7 +165,7 @@ def _opening(name: str, flags: int) -> FileEvent | None:
     if not flags & (os.O_TRUNC | os.O_EXCL):
         return FileEvent(Operation.EXTEND if flags & os.O_WRONLY else Operation.READ, name, flags)
     # `open` is about to fail if the name is invalid, or if the mode "x" meets an existing file.
-    if (path := real_path(name)) is None or (flags & os.O_EXCL and path.exists()):
+    if (path := real_path(name)) is None or (flags & os.O_EXCL and reads.exists(path)):
         return None
     return FileEvent(Operation.WRITE, path, flags, kind_of_name(path))
 

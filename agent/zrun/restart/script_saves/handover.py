@@ -92,7 +92,7 @@ class Handover:
 
         # If all ranks have written to this ledger, its file system is shared. The path is then shared too if it is on
         # that one, or on another network file system. It may not exist, so its nearest existing parent is examined.
-        folder = next(parent for parent in (path or self.backup_dir).parents if parent.exists())
+        folder = next(parent for parent in (path or self.backup_dir).parents if reads.exists(parent))
         is_on_ledgers_disk = folder.stat().st_dev == self._ledger.node_dir.stat().st_dev
         return history.sees_all_ranks(entries or self._entries, attempt) and (is_on_ledgers_disk or is_network(folder))
 
@@ -131,7 +131,7 @@ class Handover:
         """Move the last save out of the script's sight, because an integration knows that it was cut off."""
         if not self._is_left_to_others():
             self._set_aside(self.earlier_saves[-1], defect)
-            if self.newest is not None and not Path(self.newest.path).exists():
+            if self.newest is not None and not reads.exists(Path(self.newest.path)):
                 del self.newest  # that save had been cached
 
     def _set_aside(self, cut_off_part: saves.Save, defect: str) -> None:
@@ -193,7 +193,7 @@ class Handover:
             return file
         with suppress(OSError):  # the script may have deleted the folder
             names = names_of(narrow_to_checkpoint(save, self.earlier_saves), self.earlier_saves)
-            if names.path.is_dir() or names.file is not None:
+            if reads.is_folder(names.path) or names.file is not None:
                 return names.path
             return names.folder  # the save is split among files, in a folder that has other things too
         return file

@@ -9,7 +9,6 @@ forced saves, the *extra saves*, to hide them from the program's rotation.
 attempt can put the file back after a kill.
 """
 
-import os
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.formats.script_saves import history, kept_files, rescue_files
 from zrun.formats.script_saves.ledger import Entry
 
@@ -41,16 +41,20 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
         was_cut_off = entry["forced"] and _save_of(entry) in failed_saves
 
         with suppress(FileExistsError, FileNotFoundError):  # another rank is first
-            if os.path.lexists(place) and not os.path.lexists(path):
+            if _is_there(place) and not _is_there(path):
                 put_back(place, path)  # the ordinary case: the file is still held, and its name is free
-            elif os.path.lexists(place) and was_cut_off:
+            elif _is_there(place) and was_cut_off:
                 _replace_unfinished_save(place, path, say)
-            elif os.path.lexists(place) and not entry["forced"]:
+            elif _is_there(place) and not entry["forced"]:
                 # The program has reused the name of a hidden extra save. Leave that save where it is held, because
                 # someone may have added files to it.
                 continue
             # The file is back, or else a forced save has succeeded and replaced it.
             remove_place(place)
+
+
+def _is_there(path: Path) -> bool:
+    return reads.read_or_fail_attempt(path, lambda: reads.exists(path, follow_links=False))
 
 
 def _replace_unfinished_save(place: Path, path: Path, say: Callable[[str], object]) -> None:

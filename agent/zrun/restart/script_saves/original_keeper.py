@@ -24,6 +24,7 @@ from zrun.core.guard import Guard
 from zrun.core.hooks import audit_events
 from zrun.core.host.probe_files import stat_new_file
 from zrun.core.host.procfs import list_files_open_for_writing
+from zrun.core.storage import reads
 from zrun.formats.script_saves import history, kept_files, originals
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Entry
@@ -292,7 +293,7 @@ class OriginalKeeper:
 def _walk_files_and_links(root: Path) -> Iterator[Path]:
     for folder, subfolders, names in os.walk(root):
         yield from (Path(folder, name) for name in names)
-        yield from filter(Path.is_symlink, (Path(folder, name) for name in subfolders))
+        yield from filter(reads.is_link, (Path(folder, name) for name in subfolders))
 
 
 def _has_begun(path: Path, write: _Write) -> bool:

@@ -15,6 +15,7 @@ from zrun.core.guard import Guard
 from zrun.core.host import file_system, locks
 from zrun.core.host.private_files import open_append
 from zrun.core.host.procfs import list_files_open_for_writing
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.save_replay import replay_saves
@@ -73,7 +74,7 @@ class OtherWeights:
         for folder in folders:
             if any(file.is_relative_to(folder) for file in files):
                 files.update(set(kept_files.files_of(folder)) - others)
-        return sorted(file for file in files if file.is_file() and not file.is_symlink())
+        return sorted(file for file in files if reads.is_file(file) and not reads.is_link(file))
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -106,7 +107,7 @@ class OtherWeights:
     def _find_link(self, status: os.stat_result) -> Path | None:
         entries = [entry for entry in self._tracker.ledger.read() if entry["event"] == _PRESERVED]
         folders = {Path(folder) for entry in entries for folder in entry["folders"]}
-        places = (place for folder in folders if folder.exists() for place in kept_files.files_of(folder))
+        places = (place for folder in folders if reads.exists(folder) for place in kept_files.files_of(folder))
         return next((place for place in places if os.path.samestat(place.lstat(), status)), None)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.diagnosis.risks import CHECKPOINT_DESTROYED, ResumeRiskError
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.formats.script_saves.ledger import Ledger
@@ -62,7 +63,7 @@ class OverwriteWarning:
         if step != self._step:
             self._step = step
             self._created_paths.clear()
-        if not path.exists():
+        if not reads.exists(path):
             self._created_paths.add(path)
         return path in self._created_paths
 
@@ -85,7 +86,7 @@ def _advise_safe_save(path: Path) -> str:
 def find_destroyed_files(save: Save) -> list[Path]:
     """Return the files that existed before this save, and that it has left incomplete."""
     overwritten = [] if save.finished else [path for path in save.state_files if path not in save.created_paths]
-    return [path for path in overwritten if path.exists() and not file_types.is_complete(path)]
+    return [path for path in overwritten if reads.exists(path) and not file_types.is_complete(path)]
 
 
 def report_destroyed(rank: RankContext, save: Save, path: Path, *, has_other: bool, is_of_library: bool) -> None:

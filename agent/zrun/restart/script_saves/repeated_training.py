@@ -12,6 +12,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.diagnosis.risks import TRAINING_REPEATED
+from zrun.core.storage import reads
 from zrun.core.strings.commands import quote_command
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Holds
@@ -78,4 +79,4 @@ def _find_backups(entries: Sequence[Entry], backup_dir: Path) -> dict[Path, Path
         path: backup_dir / kept_files.name_in(file.attempt, path, Path.cwd())
         for path, file in history.existing_saved_files(entries).items()
     }
-    return {path: place for path, place in places.items() if place.is_file()}
+    return {path: place for path, place in places.items() if reads.is_file(place)}

@@ -24,6 +24,7 @@ from zrun.core.hooks import audit_events
 from zrun.core.host import file_system
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, kept_files, replaced_saves
 from zrun.formats.script_saves.saves import pattern
 from zrun.formats.script_saves.ultralytics_calls import replay_calls
@@ -286,7 +287,7 @@ class ReplacementKeeper:
             return any(self._delete(folder, reason) for folder in list(self._folders) if folder.parent == store)
 
     def _delete(self, folder: Path, reason: str) -> bool:
-        is_deleted = replaced_saves.delete(folder) and not folder.exists()
+        is_deleted = replaced_saves.delete(folder) and not reads.exists(folder)
         if is_deleted:
             self._report(SAVE_NOT_KEPT, f"the earlier saves in {folder} were deleted {reason}", folder)
         return is_deleted

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files, rescue_files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves.file_events import FileEvent, Operation
@@ -54,7 +55,7 @@ class RescueGuard:
         # The kept files must leave room for the new ones of all ranks.
         if shutil.disk_usage(path.parent).free < (self._rank.world_size + 1) * status.st_size:
             return
-        if path.is_symlink() or (in_place and status.st_nlink > 1):
+        if reads.is_link(path) or (in_place and status.st_nlink > 1):
             return  # the script may rely on its other names
 
         store = Path(env.get(env.RUN_DIR), kept_files.STORE)

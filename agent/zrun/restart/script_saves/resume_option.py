@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
+from zrun.core.storage import reads
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.handover import Handover, Option
 from zrun.restart.script_saves.latest import Checkpoint
@@ -112,7 +113,7 @@ class _Filler:
             return
 
         spelling = spelling_of(action)
-        candidates = values_for(action, checkpoint, wants_folder=start is not None and start.is_dir())
+        candidates = values_for(action, checkpoint, wants_folder=start is not None and reads.is_folder(start))
         if not candidates:
             return
         # If only some nodes can see the checkpoint, their ranks would resume while the others start over.

@@ -39,7 +39,7 @@ class ScratchFolders:
 
     def discard(self, path: Path) -> None:
         """Delete a file or a directory so that, even after a kill, no attempt finds a part of it. Raises OSError."""
-        if path.is_symlink() or not path.is_dir():
+        if reads.is_link(path) or not reads.is_folder(path):
             path.unlink()
             return
         trash = self.name_in(path.parent, f"deleted-{self._rank.rank}")

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
 from zrun.restart.script_saves.file_events import FileEvent, Operation
@@ -152,7 +153,7 @@ class Shield:
             self._append_to_ledger(RELEASED)
         with self._extras.pause_file_tracking():
             for path, place in self._held.items():
-                if path not in self._renamed and not os.path.lexists(path):
+                if path not in self._renamed and not reads.exists(path, follow_links=False):
                     # The path is a checkpoint that the forced save has deleted, or an extra save that was hidden.
                     put_back(place, path)
                 elif path in self._changed_extra_saves:
@@ -167,7 +168,7 @@ class Shield:
         with self._extras.pause_file_tracking():
             for path in reversed(self._created):
                 with suppress(OSError):  # it has been renamed, or holds files of others
-                    if path.is_dir():
+                    if reads.is_folder(path):
                         path.rmdir()
                     elif _may_be_checkpoint(path):
                         path.unlink()
@@ -181,4 +182,4 @@ class Shield:
 
 
 def _may_be_checkpoint(path: Path) -> bool:
-    return path.is_dir() or bool(file_types.kind_of_name(path))
+    return reads.is_folder(path) or bool(file_types.kind_of_name(path))

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from zrun.core.host.atomic_files import fsync_folder
-from zrun.core.storage import moves
+from zrun.core.storage import moves, reads
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.restart.script_saves import partial_saves
 from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
@@ -41,8 +41,12 @@ class Staging:
 
     def obstacle(self) -> str:
         """Return why the save cannot go to its target, or "" if it can."""
+        try:
+            is_taken = reads.exists(self.target, follow_links=False)
+        except OSError as error:
+            return f"zrun cannot tell whether {self.target} exists: {error}"
         # Only an earlier extra save whose files are unchanged may be replaced.
-        if os.path.lexists(self.target) and self._extras.find_reason_to_keep(self.target):
+        if is_taken and self._extras.find_reason_to_keep(self.target):
             return f"{self.target} exists already, and zrun overwrites no checkpoint"
         return ""
 
@@ -70,7 +74,7 @@ class Staging:
                     raise FileExistsError(obstacle)
                 self._extras.scratch.discard(self.target)
                 self._extras.rank.say(f"replacing {self.target}, which an earlier attempt saved at zrun's request")
-            elif self.target.is_dir():
+            elif reads.is_folder(self.target):
                 self._take_in_strays()
 
             _sync(self.path)
@@ -113,7 +117,7 @@ class Staging:
         If a directory has appeared at the target meanwhile, a resume could take it for a complete checkpoint. It is
         renamed and not deleted, because something other than this save may have written it.
         """
-        if self._extras.rank.rank == 0 and self.target.is_dir() and self.target not in self._extras:
+        if self._extras.rank.rank == 0 and reads.is_folder(self.target) and self.target not in self._extras:
             with suppress(OSError), self._extras.pause_file_tracking():
                 aside = self.target.with_name(f"unusable-{self.target.name}.{secrets.token_hex(3)}")
                 moves.move(self.target, aside)
@@ -144,7 +148,7 @@ def final_name(path: Path) -> Path:
 
 def _sync(checkpoint: Path) -> None:
     """Make the checkpoint survive a loss of power, because an older one is about to be deleted."""
-    files = [path for path in files_of(checkpoint) if path.is_file()]
+    files = [path for path in files_of(checkpoint) if reads.is_file(path)]
     for path in files:
         with path.open("rb") as file:
             os.fsync(file.fileno())

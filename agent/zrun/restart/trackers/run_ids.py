@@ -9,6 +9,7 @@ from zrun.core import env
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_folder
 from zrun.core.release import stamp, without_stamp
+from zrun.core.storage import reads
 from zrun.watch.rank.context import RankContext
 
 _TIMESTAMP: Final = re.compile(
@@ -73,4 +74,4 @@ class RunIds:
         write_json(self._path, stamp(runs_by_key))
 
     def _read(self) -> dict[str, list[str]]:
-        return without_stamp(dict(json.loads(self._path.read_bytes()))) if self._path.exists() else {}
+        return without_stamp(dict(json.loads(self._path.read_bytes()))) if reads.exists(self._path) else {}

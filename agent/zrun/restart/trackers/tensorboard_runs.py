@@ -12,6 +12,7 @@ from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.host.private_files import make_folder
+from zrun.core.storage import reads
 from zrun.restart.trackers.run_ids import RunIds, trackers_dir
 from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
@@ -121,7 +122,7 @@ class _Purger:
         """Store a new largest lead for later attempts. Before this attempt's first point, also write the marker."""
         # Each lead is stored as the suffix of an empty file, such as `tensorboard-DIGEST.-1`.
         name = f"tensorboard-{hashlib.sha256(ascii(directory).encode()).hexdigest()[:16]}"
-        earlier_leads = [int(path.suffix[1:]) for path in trackers_dir().glob(f"{name}.*")]
+        earlier_leads = [int(path.suffix[1:]) for path in reads.glob(trackers_dir(), f"{name}.*")]
         is_first_point = directory not in self._largest_leads
         # Without earlier leads, no attempt has written points to hide. A lead of _OTHER_UNIT rules a marker out.
         if is_first_point and earlier_leads and max(lead, *earlier_leads) < _OTHER_UNIT:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder
 from zrun.core.release import stamp
+from zrun.core.storage import reads
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.verify.digests import Digest
 from zrun.restart.verify.optimizer_state import Sample
@@ -86,7 +87,8 @@ class References:
     def _find(self, save: SaveId, rank: object, suffix: str) -> Path | None:
         """Return a file of the save from any node's folder. `rank` is a number, or "*" for any rank."""
         return min(
-            self._node_dir.parent.glob(f"node-*/{_FOLDER}/{save.attempt}-{save.step}-{rank}{suffix}"), default=None
+            reads.glob(self._node_dir.parent, f"node-*/{_FOLDER}/{save.attempt}-{save.step}-{rank}{suffix}"),
+            default=None,
         )
 
     def write(self, save: SaveId, reference: Reference) -> None:

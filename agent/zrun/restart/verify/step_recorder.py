@@ -13,6 +13,7 @@ from zrun.core.host.private_files import read_plain
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.lenient_json import parse_objects
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.step_records import Part, StepRecord, StepWriter
 from zrun.watch.rank.context import RankContext
 
@@ -105,7 +106,7 @@ class StepRecorder:
         if self._run is None:
             return []
         lines: list[dict[str, Any]] = []
-        for path in self._run.step_records(attempt).glob(pattern):
+        for path in reads.glob(self._run.step_records(attempt), pattern):
             with suppress(OSError):
                 lines.extend(parse_objects(read_plain(path).splitlines()))
         return lines

@@ -62,7 +62,7 @@ def begin(directory: StoragePath, step: int, attempt: int, needed: int, warn: Ca
     if commits_by_manifest(directory):
         # The save is written in place, so `object_commit` chooses its folder instead.
         unfinished = directory / object_commit.begin(directory, step, attempt, warn).name
-    elif unfinished.exists():
+    elif reads.exists(unfinished):
         warn(
             f"{unfinished.name} was left unfinished by an interrupted save; moved to {set_aside(directory, unfinished)}"
         )
@@ -97,7 +97,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
         warn(f"{final.name} has no manifest; moved to {set_aside(directory, final)}")
 
     reached("rename")
-    if not final.exists():
+    if not reads.exists(final):
         if not moves.try_rename(unfinished, final):
             return _move_into_place(unfinished, manifest, warn)
     elif _exchange(unfinished, final):
@@ -105,7 +105,7 @@ def publish(unfinished: StoragePath, manifest: Manifest, warn: Callable[[str], N
         discard(directory, unfinished, warn)
     else:
         replaced = pruning.make_control_dir(directory, "replaced") / final.name
-        if replaced.exists():
+        if reads.exists(replaced):
             discard(directory, replaced, warn)
         if not moves.try_rename(final, replaced):  # after a crash here, the next restore moves it back
             return _move_into_place(unfinished, manifest, warn)

@@ -16,6 +16,7 @@ import torch
 
 from zrun.core.host.atomic_files import fsync_folder
 from zrun.core.host.shared_files import make_shared_folder
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.formats.checkpoint.safetensors import Entry, encode_header
 from zrun.state.disk.background import BackgroundTask
@@ -145,7 +146,7 @@ class FrozenWriter:
 
     def _remove_unfinished(self) -> None:
         with suppress(OSError):
-            for file in self._folder.glob(f"{file_prefix(self._rank)}*.tmp"):
+            for file in reads.glob(self._folder, f"{file_prefix(self._rank)}*.tmp"):
                 file.unlink()
 
 

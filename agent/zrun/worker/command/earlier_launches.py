@@ -15,6 +15,7 @@ from pathlib import Path
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.core.storage import reads
 
 
 def may_resume_launch(context: CommandContext, arguments: list[str]) -> bool:
@@ -43,7 +44,7 @@ def _find_newest_launch(runs_dir: Path, program: list[str]) -> Path | None:
     """Return the run directory of the newest launch that has started `program` as ranks."""
     launches = []
     # The run directory of a launch is recognized by its launch records.
-    for run_dir in {record.parent for record in runs_dir.glob("*/launch-*.json")}:
+    for run_dir in {record.parent for record in reads.glob(runs_dir, "*/launch-*.json")}:
         with suppress(OSError, ValueError, KeyError):  # the run is another user's, or is just being created
             file = RunFolder(run_dir).spec_json
             spec = json.loads(file.read_text("utf-8"))

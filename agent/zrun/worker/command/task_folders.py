@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
+from zrun.core.storage import reads
 
 _MAX_PATHS: Final = 10_000
 """Limits the record, because a task that never creates a process group goes on recording until it exits."""
@@ -61,7 +62,7 @@ def write_new_paths(private_folder: Path) -> dict[str, str]:
     with suppress(OSError):
         looked_at = _was_new.copy()  # another thread may be writing
         paths = [Path(path) for path, was_new in looked_at.items() if was_new and os.path.lexists(path)]
-        real_paths = [str(path.resolve()) for path in paths if not path.is_symlink()]
+        real_paths = [str(path.resolve()) for path in paths if not reads.is_link(path)]
         file.write_text(json.dumps([path for path in real_paths if not path.startswith(zruns_folders)]))
         return {env.TASK_FOLDERS: str(file)}
     return {}

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
+from zrun.core.storage import reads
 from zrun.watch.rank.context import RankContext
 
 _TRIES: Final = 10
@@ -39,6 +40,6 @@ def _tree_around(run_dir: Path, path: Any) -> Path | None:
     """Return `path`, resolved, if it holds the run directory and is something that `rmtree` accepts."""
     with contextlib.suppress(TypeError, ValueError, OSError):
         tree = Path(os.fsdecode(path))
-        if tree.is_dir() and not tree.is_symlink() and run_dir.resolve().is_relative_to(tree.resolve()):
+        if reads.is_folder(tree) and not reads.is_link(tree) and run_dir.resolve().is_relative_to(tree.resolve()):
             return tree.resolve()
     return None

@@ -7,6 +7,7 @@ from zrun.client import registry
 from zrun.client.lookup import connect
 from zrun.core.errors import NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 
 
 class StillNeededError(UsageError):
@@ -45,7 +46,7 @@ def forget_run(job: str, folder: RunFolder | None, address: str, silent: set[str
             warning += "; it forgets the job at its next start" if warning else ""
 
     # The deleted directory may have been a copy of the registered one.
-    if any(entry.job == job and not entry.folder.is_dir() for entry in registry.list_runs()):
+    if any(entry.job == job and not reads.is_folder(entry.folder) for entry in registry.list_runs()):
         registry.unregister(job)
     return warning
 

@@ -23,6 +23,7 @@ from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
@@ -53,7 +54,7 @@ class Removal:
             if errors and path in _identifying_files(self.folder):
                 continue
             try:
-                if path.is_dir() and not path.is_symlink():
+                if reads.is_folder(path) and not reads.is_link(path):
                     path.rmdir()
                 else:
                     path.unlink(missing_ok=True)
@@ -69,7 +70,7 @@ def find_obstacle(folder: RunFolder, needed_places: Mapping[str, str], *, unfini
 
     With `unfinished`, a run that has not finished may be deleted too, as long as it shows no sign of life.
     """
-    if not JOB_ID.fullmatch(folder.job) or not (folder.spec_json.is_file() or folder.verdict_file.is_file()):
+    if not JOB_ID.fullmatch(folder.job) or not (reads.is_file(folder.spec_json) or reads.is_file(folder.verdict_file)):
         return f"{folder.root} is not a run directory"
     final = read_state(folder) in FINAL
     if unfinished and not final:
@@ -115,7 +116,7 @@ def _resolve(place: StoragePath) -> StoragePath:
 
 
 def list_registered_runs() -> list[RunFolder]:
-    return [RunFolder(entry.folder) for entry in registry.list_runs() if entry.folder.is_dir()]
+    return [RunFolder(entry.folder) for entry in registry.list_runs() if reads.is_folder(entry.folder)]
 
 
 def list_unregistered_runs() -> list[RunFolder]:
@@ -127,7 +128,7 @@ def list_unregistered_runs() -> list[RunFolder]:
 def list_roots(folder: RunFolder) -> list[Path]:
     """Return the run directory, after a split run's folder in its project."""
     in_project = split_runs.find_project_folder(folder.root)
-    if in_project is not None and in_project.is_dir() and not in_project.is_symlink():
+    if in_project is not None and reads.is_folder(in_project) and not reads.is_link(in_project):
         return [in_project, folder.root]
     return [folder.root]
 
@@ -164,7 +165,7 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
     `pinned` has the names of the pinned checkpoints. It is passed down, because a pin still holds for a checkpoint that
     was moved aside into the control folder.
     """
-    if (pins := directory / CONTROL / "pins").is_dir():
+    if reads.is_folder(pins := directory / CONTROL / "pins"):
         pinned = frozenset(pin.stem for pin in pins.iterdir())
     for entry in sorted(directory.iterdir()):
         if _is_pinned(entry, pinned):
@@ -175,7 +176,7 @@ def _walk(directory: Path, spared: dict[Path, str], pinned: frozenset[str] = fro
             and _has_spared_checkpoint(directory.parent, pinned)
         ):
             spared[entry] = ""  # it stays, but without a reason it is not shown to the user
-        elif entry.is_symlink() or not entry.is_dir():
+        elif reads.is_link(entry) or not reads.is_folder(entry):
             yield entry
         elif _is_mount_point(entry):
             spared[entry] = "another file system"
@@ -192,11 +193,12 @@ def _is_pinned(folder: Path, pinned: frozenset[str]) -> bool:
 
 
 def _added_to_checkpoint(folder: Path) -> list[str]:
-    return find_added(folder) if folder.name.startswith("step-") and (folder / MANIFEST).is_file() else []
+    return find_added(folder) if folder.name.startswith("step-") and reads.is_file(folder / MANIFEST) else []
 
 
 def _has_spared_checkpoint(directory: Path, pinned: frozenset[str]) -> bool:
-    return any(_is_pinned(path, pinned) or _added_to_checkpoint(path) for path in directory.rglob("step-*"))
+    steps = (path for path in reads.walk(directory) if path.name.startswith("step-"))
+    return any(_is_pinned(path, pinned) or _added_to_checkpoint(path) for path in steps)
 
 
 def _is_mount_point(path: Path) -> bool:

@@ -25,6 +25,7 @@ from zrun.core.host import atomic_files
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.launch import node_access, runs
 from zrun.launch.observer import RunObserver
 from zrun.launch.rendezvous import ANY_ADDRESS, ID_LABEL, Rendezvous, resolve
@@ -50,7 +51,7 @@ class _LockedOutError(NotAllowedError):
 
 def is_shared(folder: RunFolder) -> bool:
     """Whether this is the first node's own run directory, on shared storage. Only that node writes spec.json."""
-    return folder.spec_json.exists()
+    return reads.exists(folder.spec_json)
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,7 @@ from zrun.core.auth.workload import Workload
 from zrun.core.errors import Exit, NotFoundError, UnreachableError, UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState, ReasonCode
+from zrun.core.storage import reads
 from zrun.decisions.job.membership.placement import HOST, WORKLOAD
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.schema import JobStatus
@@ -187,7 +188,7 @@ class Submitter:
             return own_run, True
 
         job_file = JobFile(self.parent, self.spec, additions=self.additions)
-        submitted = [run for run in job_file.past_runs() if run.folder.verdict_file.exists()]
+        submitted = [run for run in job_file.past_runs() if reads.exists(run.folder.verdict_file)]
         last_run = last_of_training(submitted)
         if last_run is not None and not self.fresh and self._wait_until_resumable(last_run.folder):
             if last_run.differences:

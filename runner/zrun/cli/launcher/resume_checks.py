@@ -9,6 +9,7 @@ from zrun.client.stored import StoredSpec, read_state
 from zrun.core.errors import UsageError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.core.storage import reads
 from zrun.core.storage.path import parse_location
 from zrun.formats.checkpoint.directory import scan
 from zrun.launch import holders
@@ -18,7 +19,7 @@ from zrun.launch.supervisor import slurm_job
 def check_resumable(target: Target, folder: RunFolder, stored: StoredSpec, *, rolls_back: bool) -> None:
     """Raise UsageError if the run cannot be resumed. `rolls_back` says that the user has given `--step`."""
     state = read_state(folder)
-    if folder.environment_file.exists() and state not in FINAL:  # it may well be training
+    if reads.exists(folder.environment_file) and state not in FINAL:  # it may well be training
         raise UsageError(f"{target.job} belongs to a standing coordinator", "name that with --coordinator URL")
     # Even if the state is final or the coordinator is gone, Slurm may be about to continue the run.
     if target.has_final_state() or not coordinator_responds(folder):

@@ -11,6 +11,7 @@ from typing import Any, Final
 from zrun.coordinator.api.responses import StackGroup
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 
 LARGEST_TEXT: Final = 256 << 10
 """Only this many bytes of a file are read. The rest is not shown."""
@@ -69,7 +70,7 @@ def groups(by_rank: dict[str, str]) -> list[StackGroup]:
 
 
 def _is_real_dir(directory: Path) -> bool:
-    return directory.is_dir() and not directory.is_symlink()
+    return reads.is_folder(directory) and not reads.is_link(directory)
 
 
 def text_of(path: Path) -> str | None:

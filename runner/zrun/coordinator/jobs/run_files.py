@@ -31,6 +31,7 @@ from zrun.core.lenient_json import read_json
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import current_timestamp
 from zrun.core.strings.redact import Redactor
 from zrun.decisions.actions import (
@@ -81,7 +82,7 @@ class RunFiles:
         self._incident_view = incident_view
         self._verdict_view = verdict_view
 
-        self.is_folder_deleted = not folder.root.is_dir()
+        self.is_folder_deleted = not reads.is_folder(folder.root)
         """The run directory was deleted before this process started."""
         self._last_stored_event, self._lines_of_last_event = _find_last_event(folder.events)
         self._verdict_written: JobVerdict | None = None

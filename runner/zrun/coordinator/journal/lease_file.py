@@ -16,6 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
+
 LEASE_S: Final = 15.0
 BEATS: Final = 5
 """Renewals per lease period."""
@@ -61,7 +63,7 @@ class LeaseFile:
             ours = self._path.read_text().startswith(self._owner_id)
         except FileNotFoundError:
             # If both files are gone, someone has deleted the folder. If only the lease is, a contender has removed it.
-            ours = self._guarded is not None and not self._guarded.exists()
+            ours = self._guarded is not None and not reads.exists(self._guarded)
         if not ours:
             self._on_lost()
         return ours

@@ -23,6 +23,7 @@ from zrun.coordinator.journal.lease_file import LeaseFile
 from zrun.core.errors import ZrunError
 from zrun.core.host import locks
 from zrun.core.host.file_system import is_network
+from zrun.core.storage import reads
 from zrun.formats.logs.process_log import log_line
 
 FORMAT: Final = 2
@@ -209,7 +210,7 @@ class SqliteStore(Store):
 
         copy = self._path.with_name(f".{self._path.name}.restored")
         with contextlib.suppress(OSError, sqlite3.Error, JournalError):  # the caller asks again
-            if not self._path.exists():
+            if not reads.exists(self._path):
                 self._copy_to(copy)
                 self.close()  # first, because SQLite deletes its write-ahead log by name
                 copy.replace(self._path)

@@ -11,6 +11,7 @@ from pathlib import Path
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 
 
 def _marker(folder: RunFolder) -> Path:
@@ -38,7 +39,7 @@ def _is_open_to_others(folder: RunFolder) -> bool:
 
 
 def was_exposed(folder: RunFolder) -> bool:
-    return _is_open_to_others(folder) or _marker(folder).exists()
+    return _is_open_to_others(folder) or reads.exists(_marker(folder))
 
 
 def replace_token(folder: RunFolder, token: str = "") -> None:
@@ -57,7 +58,7 @@ def replace_token(folder: RunFolder, token: str = "") -> None:
 
 def close_token(folder: RunFolder) -> bool:
     """Make an exposed token private again without changing it. Return whether it was exposed."""
-    if not _is_open_to_others(folder) or locate_token(folder).is_symlink():
+    if not _is_open_to_others(folder) or reads.is_link(locate_token(folder)):
         return False
     with suppress(OSError):  # a full disk must not keep the coordinator from its job
         _marker(folder).touch(0o600)

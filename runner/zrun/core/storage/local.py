@@ -150,11 +150,11 @@ class LocalDisk:
         path = _path(place)
         size = 0
         modified_at = 0.0
-        for entry in (path, *path.rglob("*")):
+        for entry in (path, *reads.walk(path)):
             with contextlib.suppress(OSError):  # being written or deleted meanwhile
                 status = entry.lstat()
                 modified_at = max(modified_at, status.st_mtime)
-                size += status.st_size if entry.is_file() else 0
+                size += status.st_size if reads.is_file(entry) else 0
         return size, modified_at
 
     def free_bytes(self, place: StoragePath) -> int:

@@ -1,13 +1,16 @@
 """Keeps "could not read" apart from "is not there".
 
-`os.path.exists` and `zipfile.is_zipfile` answer "no" after any error, and so do `Path.exists` and `Path.glob` in newer
-versions of Python. Code that decides what a job resumes from uses the functions here, which raise instead.
+`os.path.exists` and `zipfile.is_zipfile` answer "no" after any error. So do `Path.glob` and `Path.rglob` since Python
+3.13, and `Path.exists`, `is_file`, `is_dir` and `is_symlink` since 3.14. Code that decides what a job resumes from, or
+what may be deleted or replaced, uses the functions here, which raise instead.
 """
 
+import errno
 import os
 import stat
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -57,8 +60,12 @@ def find_status(path: Path, *, follow_links: bool = True) -> os.stat_result | No
     """Return None if nothing is at `path`. Raises OSError."""
     try:
         return path.stat(follow_symlinks=follow_links)
-    except ABSENT:
+    except (*ABSENT, ValueError):  # the latter for a name that no file can have
         return None
+    except OSError as error:
+        if error.errno == errno.ELOOP:  # like a dangling link, a loop of links leads to nothing
+            return None
+        raise
 
 
 def exists(path: Path, *, follow_links: bool = True) -> bool:
@@ -72,12 +79,60 @@ def is_folder(path: Path) -> bool:
     return status is not None and stat.S_ISDIR(status.st_mode)
 
 
+def is_file(path: Path) -> bool:
+    """Whether `path` is a regular file. Raises OSError if the storage cannot tell."""
+    status = find_status(path)
+    return status is not None and stat.S_ISREG(status.st_mode)
+
+
+def is_link(path: Path) -> bool:
+    """Whether `path` is a symbolic link. Raises OSError if the storage cannot tell."""
+    status = find_status(path, follow_links=False)
+    return status is not None and stat.S_ISLNK(status.st_mode)
+
+
 def list_folder(folder: Path) -> list[Path]:
     """Return the sorted entries, or none if there is no such folder. Raises OSError."""
     try:
         return sorted(folder.iterdir())
     except ABSENT:
         return []
+
+
+def glob(folder: Path, pattern: str) -> Iterator[Path]:
+    """Like `Path.glob` for a pattern without `**`. Raises OSError, except for a folder that is forbidden."""
+    name, _, rest = pattern.partition("/")
+    if any(wildcard in name for wildcard in "*?["):
+        matches = [folder / entry.name for entry in _scan(folder) if fnmatchcase(entry.name, name)]
+    else:
+        try:
+            matches = [folder / name] if exists(folder / name, follow_links=False) else []
+        except PermissionError:
+            matches = []
+
+    for path in matches:
+        yield from glob(path, rest) if rest else [path]
+
+
+def walk(folder: Path) -> Iterator[Path]:
+    """Like `Path.rglob("*")`, which enters no link. Raises OSError, except for a folder that is forbidden."""
+    entries = _scan(folder)
+    yield from (folder / entry.name for entry in entries)
+    for entry in entries:
+        if entry.is_dir(follow_symlinks=False):
+            yield from walk(folder / entry.name)
+
+
+def _scan(folder: Path) -> list[os.DirEntry[str]]:
+    try:
+        with os.scandir(folder) as entries:
+            return list(entries)
+    except (*ABSENT, PermissionError):  # a search comes across `lost+found`, and the runs of other users
+        return []
+    except OSError as error:
+        if error.errno == errno.ELOOP:
+            return []
+        raise
 
 
 def is_complete_zip(path: Path) -> bool:

@@ -18,6 +18,7 @@ from zrun.core.batches.batch_id import BatchId, is_content_id
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.host.private_files import read_plain
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.formats.batches.index import BatchIndex, DataFacts, ordinal_of_step, skipped_before
 from zrun.formats.batches.records import RankRecord, list_segments, may_have, segment_path
@@ -51,7 +52,7 @@ def look_up(
 
 def _recorded_attempts(run: RunFolder) -> list[int]:
     """Return the attempts that have records, newest first."""
-    names = (folder.name.removeprefix("attempt-") for folder in run.batches.glob("attempt-*"))
+    names = (folder.name.removeprefix("attempt-") for folder in reads.glob(run.batches, "attempt-*"))
     return sorted(map(int, filter(str.isdecimal, names)), reverse=True)
 
 

@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple
 
 from zrun.core.host.private_files import KeptFile, open_append, read_plain
 from zrun.core.host.storage_thread import StorageThread
+from zrun.core.storage import reads
 
 SEGMENT_BYTES: Final = 1 << 20
 KEPT_SEGMENTS: Final = 3
@@ -57,7 +58,7 @@ def segment_path(folder: Path, rank: int, number: int) -> Path:
 def list_segments(folder: Path) -> list[tuple[int, int]]:
     """Return the rank and number of each segment, in order. A missing folder has none."""
     try:
-        names = [] if folder.is_symlink() else [entry.name for entry in folder.iterdir()]
+        names = [] if reads.is_link(folder) else [entry.name for entry in folder.iterdir()]
     except OSError:
         return []
     return sorted((int(match[1]), int(match[2])) for name in names if (match := _SEGMENT_NAME.fullmatch(name)))

@@ -26,7 +26,7 @@ from typing import Final
 from zrun.core.errors import CheckpointError, DamagedError, UsageError
 from zrun.core.host.atomic_files import fsync_folder, write_json
 from zrun.core.host.shared_files import FILE_MODE
-from zrun.core.storage import moves
+from zrun.core.storage import moves, reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.storage.protocol import MAX_OPEN_FILES, OpenFile, OpenFolder, read_blocks
@@ -112,14 +112,14 @@ def new_directory(target: Path, needed: int) -> Iterator[Path]:
     """Yield a temporary directory for `needed` bytes, which durably becomes `target` unless the block raises."""
     require_new(target)
     _check_space(target, needed)
-    new_parents = [parent for parent in target.absolute().parents if not parent.exists()]
+    new_parents = [parent for parent in target.absolute().parents if not reads.exists(parent)]
     unfinished = target.with_name(f".{target.name}.{secrets.token_hex(4)}.tmp")
     unfinished.mkdir(parents=True)
 
     try:
         yield unfinished
-        for path in (*unfinished.rglob("*"), unfinished):
-            if path.is_dir():
+        for path in (*reads.walk(unfinished), unfinished):
+            if reads.is_folder(path):
                 fsync_folder(path)
             else:
                 with path.open("rb") as file:
@@ -191,7 +191,7 @@ def _assign_files(manifest: Manifest, names: Sequence[str], *, consolidate: bool
 
 
 def _check_space(target: Path, needed: int) -> None:
-    existing_parent = next(folder for folder in target.absolute().parents if folder.exists())
+    existing_parent = next(folder for folder in target.absolute().parents if reads.exists(folder))
     free = shutil.disk_usage(existing_parent).free
     if free < needed:
         raise CheckpointError(

@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint.deletion import Occasion, SavedState, find_reason_to_keep
 from zrun.formats.checkpoint.directory import CONTROL, scan
@@ -33,7 +34,7 @@ def store_of(checkpoint: StoragePath) -> Path | None:
 def find_unused(directory: StoragePath) -> Path | None:
     """Return the store if it exists and no checkpoint may need it. Raises OSError."""
     store = store_in(directory)
-    if store is None or not store.is_dir():
+    if store is None or not reads.is_folder(store):
         return None
 
     # Checkpoints that were moved aside lie in the other folders of `.zrun`, and may need the store too.
@@ -60,6 +61,6 @@ def remove_unused(directory: StoragePath) -> int:
     store = find_unused(directory)
     if store is None:
         return 0
-    size = sum(file.stat().st_size for file in store.glob("*.safetensors"))
+    size = sum(file.stat().st_size for file in reads.glob(store, "*.safetensors"))
     shutil.rmtree(store, ignore_errors=True)
     return size

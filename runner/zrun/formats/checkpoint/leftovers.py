@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import frozen_store
@@ -57,7 +58,7 @@ def list_leftovers(directory: StoragePath, now_unix: float) -> list[Leftover]:
     if isinstance(directory, Path):
         for name, description in (("leftovers", "moved aside by a later save"), ("trash", "partly deleted")):
             folder = directory / CONTROL / name
-            entries = sorted(folder.iterdir()) if folder.is_dir() else []
+            entries = sorted(folder.iterdir()) if reads.is_folder(folder) else []
             remains += [_leftover(entry, description, now_unix) for entry in entries]
 
     if (frozen_folder := frozen_store.find_unused(directory)) is not None:

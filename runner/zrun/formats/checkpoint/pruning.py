@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from zrun.core.host.shared_files import make_shared_folder
-from zrun.core.storage import moves, read_lock
+from zrun.core.storage import moves, read_lock, reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.formats.checkpoint import frozen_store, pins, retention
@@ -221,7 +221,7 @@ def empty_trash(directory: StoragePath) -> None:
     if not isinstance(directory, Path):
         return  # object stores have no trash
     folder = directory / CONTROL / "trash"
-    if folder.is_dir():
+    if reads.is_folder(folder):
         for entry in sorted(folder.iterdir()):
             _delete_trashed(entry)
 

@@ -127,16 +127,16 @@ def find_mismatch(checkpoint: Path, seal: Seal, *, deep: bool) -> str | None:
 
 def remove_orphans(folder: Path) -> None:
     """Remove seals of single files that are gone. Raises OSError."""
-    for entry in folder.glob(f".*{_SIDECAR_SUFFIX}"):
+    for entry in reads.glob(folder, f".*{_SIDECAR_SUFFIX}"):
         # `.last.ckpt.zrun-seal` belongs to `last.ckpt`.
-        if not (folder / entry.name[1 : -len(_SIDECAR_SUFFIX)]).exists():
+        if not reads.exists(folder / entry.name[1 : -len(_SIDECAR_SUFFIX)]):
             entry.unlink(missing_ok=True)
 
 
 def _files(checkpoint: Path) -> list[Path]:
     if not reads.is_folder(checkpoint):
         return [checkpoint]
-    return sorted(file for file in checkpoint.rglob("*") if file.is_file() and file != seal_path(checkpoint))
+    return sorted(file for file in reads.walk(checkpoint) if reads.is_file(file) and file != seal_path(checkpoint))
 
 
 def _seal_file(checkpoint: Path, file: Path) -> SealedFile:

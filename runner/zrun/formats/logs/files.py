@@ -16,6 +16,7 @@ from typing import Any, Final
 from zrun.core.errors import NotFoundError
 from zrun.core.host.private_files import open_plain
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats import line_blocks
 
 LEVELS: Final = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
@@ -58,7 +59,7 @@ def ranks(folder: RunFolder, attempt: int) -> list[int]:
 def _numbers(directory: Path, pattern: re.Pattern[str]) -> list[int]:
     """Return the sorted numbers that `pattern` captures from the names in a directory."""
     try:
-        names = [] if directory.is_symlink() else [entry.name for entry in directory.iterdir()]
+        names = [] if reads.is_link(directory) else [entry.name for entry in directory.iterdir()]
     except OSError:
         return []
     return sorted(int(match[1]) for name in names if (match := pattern.fullmatch(name)))

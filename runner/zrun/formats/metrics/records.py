@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings.text import escape_surrogates, limit_integers, shorten_strings
 from zrun.formats import line_blocks
 
@@ -81,7 +82,7 @@ def to_number(value: object) -> float | None:
 
 
 def list_files(folder: RunFolder) -> list[Path]:
-    return sorted(folder.metrics.glob("*.jsonl"))
+    return sorted(reads.glob(folder.metrics, "*.jsonl"))
 
 
 def read_records(files: Iterable[Path], steps: range | None = None) -> Iterator[Record]:

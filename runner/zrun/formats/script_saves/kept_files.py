@@ -111,7 +111,7 @@ def put_back(place: Path, path: Path, displaced: Sequence[Path]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     if reads.exists(path, follow_links=False):
         # `keep` would take an existing place for success and move nothing, so the rename would destroy the file.
-        if any(map(os.path.lexists, displaced)):
+        if any(reads.exists(other, follow_links=False) for other in displaced):
             raise FileExistsError(f"{path} is in the way, and its place {displaced[0]} is taken")
         keep(path, displaced, move)
     place.rename(path)
@@ -127,12 +127,12 @@ def copy_back(place: Path, path: Path, size: int) -> None:
 
 
 def is_folder(path: Path) -> bool:
-    return path.is_dir() and not path.is_symlink()
+    return reads.is_folder(path) and not reads.is_link(path)
 
 
 def files_of(root: Path) -> list[Path]:
     """Return what is in a folder, at any depth and without the folders, or else `root` itself."""
-    return [path for path in root.rglob("*") if not path.is_dir()] if is_folder(root) else [root]
+    return [path for path in reads.walk(root) if not reads.is_folder(path)] if is_folder(root) else [root]
 
 
 def temporary_name(place: Path) -> Path:

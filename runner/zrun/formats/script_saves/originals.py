@@ -28,6 +28,7 @@ from zrun.core.compat import StrEnum
 from zrun.core.host import file_system, locks
 from zrun.core.host.private_files import make_folder
 from zrun.core.release import stamp, without_stamp
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 
@@ -116,7 +117,7 @@ class Originals:
 
     def read(self) -> list[Original]:
         records = []
-        for file in (self.folder / "records").glob("*.json"):
+        for file in reads.glob(self.folder / "records", "*.json"):
             with suppress(ValueError):  # a kill has cut it off, and so has come before the script's operation too
                 records.append(Original(**without_stamp(json.loads(file.read_bytes()))))
         return sorted(records, key=lambda original: original.path)
@@ -131,7 +132,7 @@ class Originals:
 
     def record_append(self, path: Path, status: os.stat_result) -> None:
         original = Original(str(path), Change.APPENDED, self._find_node(path), version_of(status))
-        if not self._record_file(replace(original, change=Change.REPLACED)).exists():
+        if not reads.exists(self._record_file(replace(original, change=Change.REPLACED))):
             self._add(original)
 
     def keep(self, path: Path, source: Path, *, is_unlinked: bool, preserved: Path | None = None) -> bool:
@@ -146,7 +147,7 @@ class Originals:
         """
         original = Original(str(path), Change.REPLACED, self._find_node(source))
         with self._budget() as handle:
-            if self._record_file(original).exists():
+            if reads.exists(self._record_file(original)):
                 return True
             status = source.lstat()
             used = _read_number(handle)
@@ -194,7 +195,7 @@ class Originals:
 
     def _find_node(self, path: Path) -> str:
         """Return the `node` of an Original. The same path on the disks of two nodes stands for two files."""
-        folder = next(filter(Path.exists, path.parents))  # the rename of a folder creates the parents too
+        folder = next(filter(reads.exists, path.parents))  # the rename of a folder creates the parents too
         device = folder.stat().st_dev
         if device not in self._node_by_device:
             # Whoever sees this store also sees the rest of its file system.

@@ -60,9 +60,9 @@ def set_aside(folder: Path, ledger: Ledger) -> bool:
             raise OSError("zrun cannot record that in the run directory")
         if os.path.lexists(place):  # on shared storage, another node was first
             return False
-        if folder.is_symlink():  # the script would create a real folder instead, perhaps on the wrong disk
+        if reads.is_link(folder):  # the script would create a real folder instead, perhaps on the wrong disk
             return False
-        if not folder.exists():  # it may be only on another node's disk
+        if not reads.exists(folder):  # it may be only on another node's disk
             return False
         folder.rename(place)
         return True

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Entry
 
@@ -93,7 +94,7 @@ def measure(folder: Path) -> int:
 
 def delete(folder: Path) -> bool:
     """Delete an attempt's folder, and return whether it existed."""
-    existed = folder.exists()
+    existed = reads.exists(folder)
     shutil.rmtree(folder, ignore_errors=True)
     if folder.parent.parent.name == kept_files.FALLBACK:
         with suppress(OSError):  # they hold something else

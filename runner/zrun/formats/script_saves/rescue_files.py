@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.save_replay import replay_saves
@@ -49,7 +50,7 @@ def settle(entries: Sequence[Entry]) -> Undone | None:
     is_ruined = (
         any(map(_is_truncated, kept))
         or any(_is_mixed(entry, saves) for entry in kept)
-        or any(_aside(entry).parent.exists() for entry in kept)
+        or any(reads.exists(_aside(entry).parent) for entry in kept)
     )
     if not is_ruined:
         for entry in kept:
@@ -80,14 +81,14 @@ def without_undone(entries: list[Entry], undone: Sequence[Entry]) -> list[Entry]
 
 
 def _is_truncated(entry: Entry) -> bool:
-    return not file_types.is_complete(Path(entry["path"])) and Path(entry["place"]).exists()
+    return not file_types.is_complete(Path(entry["path"])) and reads.exists(Path(entry["place"]))
 
 
 def _is_mixed(entry: Entry, saves: list[Save]) -> bool:
     """Whether the file is a shard of ranks that train together, and another shard has not been replaced."""
     path = Path(entry["path"])
     replaced = next((save for save in reversed(saves) if path in save.lost_files), None)
-    if replaced is None or not entry["joint"] or not Path(entry["place"]).exists():
+    if replaced is None or not entry["joint"] or not reads.exists(Path(entry["place"])):
         return False
     return any(pattern(shard) == pattern(path) for shard in replaced.files)
 

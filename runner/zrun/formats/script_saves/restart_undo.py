@@ -18,6 +18,7 @@ from typing import Final
 
 from zrun.core.host import procfs
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves import kept_files, originals
 from zrun.formats.script_saves.ledger import Entry, Ledger
@@ -102,7 +103,7 @@ def undo_restart(ledger: Ledger, *, are_all_gone: bool, undecided_since: int = 0
     undo = _Undo(store, outcome)
     undo.put_back_all("")
     outcome.not_kept += undo.skipped_paths
-    if is_last and not (store.folder / _IN_USE).exists():
+    if is_last and not reads.exists(store.folder / _IN_USE):
         store.delete()
     return outcome
 
@@ -135,13 +136,13 @@ def _find_restart(entries: Sequence[Entry], attempt: int, undecided_since: int) 
 def _find_nodes(ledger: Ledger) -> set[str]:
     """Return the folder names of the attempt's nodes that share this run directory."""
     run = RunFolder(ledger.node_dir.parent)
-    folders = [folder.name for folder in run.root.glob("node-*")]
-    return {name for name in folders if run.first_rank_file(name.removeprefix("node-"), ledger.attempt).exists()}
+    folders = [folder.name for folder in reads.glob(run.root, "node-*")]
+    return {name for name in folders if reads.exists(run.first_rank_file(name.removeprefix("node-"), ledger.attempt))}
 
 
 class _Undo:
     def __init__(self, store: Originals, outcome: Outcome) -> None:
-        writes = store.writes.read() if store.folder.exists() else []
+        writes = store.writes.read() if reads.exists(store.folder) else []
         self.skipped_paths = sorted({entry["path"] for entry in writes if entry["event"] == originals.SKIPPED})
         self._store = store
         self._outcome = outcome
@@ -224,11 +225,11 @@ class _Undo:
     def _displace(self, original: Original, *means: kept_files.Means) -> bool:
         """Keep the restart's version, which may have unseen writes of someone else. Return False if that fails."""
         path = Path(original.path)
-        if not os.path.lexists(path) or not path.lstat().st_size:
+        if not reads.exists(path, follow_links=False) or not path.lstat().st_size:
             return True
         folder = self._store.run_dir / kept_files.STORE / f"attempt-{self._store.writes.attempt}"
         displaced = folder / original.node / self._relative(path)
-        if os.path.lexists(displaced):  # `keep` would take that other file for this one
+        if reads.exists(displaced, follow_links=False):  # `keep` would take that other file for this one
             return False
         try:
             kept_files.keep(path, [displaced], *means)
@@ -264,7 +265,7 @@ def _recreate(original: Original, target: Path, *means: kept_files.Means) -> Non
 
 
 def _copy_unless_large(path: Path, place: Path) -> None:
-    if path.is_symlink():
+    if reads.is_link(path):
         shutil.copy2(path, place, follow_symlinks=False)
     elif 2 * path.stat().st_size > originals.BUDGET_BYTES:
         raise OSError(f"{path} is too large to copy")
@@ -286,7 +287,7 @@ def _is_kept(original: Original) -> bool:
 
 
 def _is_unchanged(original: Original) -> bool:
-    is_link = Path(original.path).is_symlink()
+    is_link = reads.is_link(Path(original.path))
     if original.link or is_link:
         return is_link and os.readlink(original.path) == original.link  # noqa: PTH115 - a Path would normalize it
     version = _read_version(Path(original.path))
@@ -305,7 +306,7 @@ def _is_of_restart(version: Version | None, writes: Sequence[Entry]) -> bool:
 
 def _read_version(path: Path) -> Version | None:
     """Return None if there is no such file. It is opened, because NFS may answer a mere `stat` from its cache."""
-    if path.is_symlink():
+    if reads.is_link(path):
         return version_of(path.lstat())
     try:
         handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)

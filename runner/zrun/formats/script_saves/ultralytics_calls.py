@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Entry, Ledger
 
 BEGAN: Final = "ultralytics-began"
@@ -110,6 +111,6 @@ def describe_call(
     digest = hashlib.sha256(text.encode())
 
     data = Path(str(arguments.get("data")))
-    if data.suffix in (".yaml", ".yml") and data.is_file():
+    if data.suffix in (".yaml", ".yml") and reads.is_file(data):
         digest.update(data.read_bytes())
     return digest.hexdigest()[:16]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from zrun.core import sources
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import moved_runs
@@ -29,7 +30,7 @@ def _was_deleted(output: Path, runs_dir: Path) -> bool:
     container.
     """
     with suppress(OSError):
-        nearest_existing = next(path for path in (output, *output.parents) if path.exists())
+        nearest_existing = next(path for path in (output, *output.parents) if reads.exists(path))
         return (
             nearest_existing != output
             and nearest_existing.is_relative_to(runs_dir.parent)

@@ -16,6 +16,7 @@ from zrun.core.host.file_system import identify_container
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats import named_files
 from zrun.formats.named_files import LAUNCH, READ, WRITTEN, size_of, take_sample
@@ -31,7 +32,7 @@ _MOST_FILES: Final = 32
 def record(folder: RunFolder, spec: JobSpec) -> None:
     """Take the files as they are now."""
     with suppress(OSError):
-        for earlier_read in named_files.locate(folder).glob(f"*{READ}"):
+        for earlier_read in reads.glob(named_files.locate(folder), f"*{READ}"):
             earlier_read.unlink()
     samples: dict[str, str] = {}
     for key, path in _find_paths(spec).items():

@@ -6,6 +6,7 @@ from zrun.client.stored import read_launches, read_spec, read_verdict
 from zrun.core.resume_point import Obstacle, ResumeKind, SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.core.storage.path import ObjectPath, parse_location
 from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.directory import newest_complete
@@ -54,7 +55,7 @@ def _has_script_saved(folder: RunFolder) -> bool:
     with suppress(OSError):
         # Reading covers all nodes. The node, attempt and rank ("", 0, 0) matter only for writing.
         files = history.existing_saved_files(Ledger(folder.node(""), 0, 0).read())
-        return any(file.kind is Kind.STATE and path.exists() for path, file in files.items())
+        return any(file.kind is Kind.STATE and reads.exists(path) for path, file in files.items())
     return False
 
 

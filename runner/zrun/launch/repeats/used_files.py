@@ -14,6 +14,7 @@ from pathlib import Path
 from zrun.client.stored import StoredSpec, read_launches
 from zrun.core import sources
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.launch import finished_launches
 from zrun.spec.job import JobSpec
 
@@ -70,7 +71,7 @@ class UsedFiles:
                 continue
             # A shell script counts as used, although the ranks have no record of reading it.
             is_used = path.suffix == ".sh" or path in inputs or any(file.is_relative_to(path) for file in saves)
-            if is_used and path.exists():  # a used path that is gone is taken to have been renamed
+            if is_used and reads.exists(path):  # a used path that is gone is taken to have been renamed
                 return True
             # The value may be a part of the output folder's name, unless the job still names that folder outright.
             if Path(self.output_folder) not in new_paths and self._is_output_named_after(value, spec.workdir):
@@ -86,7 +87,7 @@ class UsedFiles:
         name = self.output_folder.removeprefix(workdir)
         # The value must not be a piece of a longer number: 0.1 is in `lr-0.1`, but not in `lr-0.15`.
         is_part = re.search(rf"(?<![\d.]){re.escape(value)}(?![a-zA-Z\d.])", name)
-        return bool(is_part) and Path(self.output_folder).exists()
+        return bool(is_part) and reads.exists(Path(self.output_folder))
 
 
 def _values(words: Sequence[str]) -> set[str]:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from zrun.core.host.probe_files import has_fixed_modes, named_probe
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.launch.supervisor.run_lease import LeaseNames
 
 
@@ -17,7 +18,7 @@ def describe_unsure_lease(folder: RunFolder, checkpoint_dir: str) -> str:
     """Return the warning, or "" if the run has no lease on such a mount."""
     for name in LeaseNames.of(folder, checkpoint_dir).all:
         with suppress(OSError):  # the ranks report a folder that they cannot write
-            place = next(parent for parent in name.parents if parent.is_dir())
+            place = next(parent for parent in name.parents if reads.is_folder(parent))
             if has_fixed_modes(place) or not _has_hard_links(place):
                 shown = folder.root if name.parent == folder.root else name.parent.parent
                 return (

@@ -16,6 +16,7 @@ from zrun.core.errors import ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.stdio import say
+from zrun.core.storage import reads
 from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.choice.decision import choose_run
@@ -83,7 +84,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
     runs.write_once_key(folder, once)
     # The registry lets later commands, such as `zrun status`, find the run and its coordinator.
     registry.register(job, spec.name, folder.root, coordinator=address)
-    local_folder = folder if folder.root.is_dir() else None
+    local_folder = folder if reads.is_folder(folder.root) else None
     return Target(job, spec.name, local_folder, address), choice.folder is not None
 
 
@@ -107,7 +108,7 @@ def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) ->
     options = {"spec": spec_to_dict(spec), "unasked": job_file.resume is None}
     client.send_command(job, "resume", {"options": options, "secrets": secrets})
 
-    if folder.root.is_dir():  # otherwise this machine does not share the run directory
+    if reads.is_folder(folder.root):  # otherwise this machine does not share the run directory
         with suppress(ZrunError):  # the job is already running, so follow it anyway
             runs.write_job(folder, spec_to_dict(spec), to_yaml(spec))
         job_file.record(folder, is_new=False)

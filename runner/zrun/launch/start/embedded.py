@@ -25,6 +25,7 @@ from zrun.core.host.trust import describe_foreign_ownership
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
+from zrun.core.storage import reads
 from zrun.core.strings.secret_references import reveal_variables
 from zrun.core.task_files import task_number_file
 from zrun.formats import other_runs
@@ -240,7 +241,7 @@ def _is_only_submitted(choice: RunChoice, folder: RunFolder) -> bool:
     With `--on slurm`, zrun creates the directory when it submits the batch script. The launch is then repeated in the
     allocation, where its choice `is_submitted`.
     """
-    return choice.is_submitted and not (folder.journal.exists() or folder.verdict_file.exists())
+    return choice.is_submitted and not (reads.exists(folder.journal) or reads.exists(folder.verdict_file))
 
 
 def _store_job(spec: JobSpec, folder: RunFolder, backend: Backend) -> None:
@@ -338,7 +339,7 @@ def switch_to_earlier_run(job_file: JobFile, folder: RunFolder) -> JobFile | Non
 
     # Delete the failed run, unless it has kept files of the user's. Under Slurm it stays too, because the command that
     # has submitted the batch script may still be reading it.
-    has_users_files = any((folder.root / "preserved").glob("*"))
+    has_users_files = any(reads.glob(folder.root / "preserved", "*"))
     may_still_be_read = job_file.slurm is not None
     if not (has_users_files or may_still_be_read):
         shutil.rmtree(folder.root, ignore_errors=True)

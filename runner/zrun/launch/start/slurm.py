@@ -24,6 +24,7 @@ from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.launch import runs
 from zrun.launch.choice.records import RunChoice
@@ -120,7 +121,7 @@ def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dic
     arguments = slurm_flags.sbatch_arguments(spec)
     if task:
         arguments.append(f"--array={task}")
-    accepted = _sbatch(script, arguments, before["folder"] if Path(before["folder"]).is_dir() else None)
+    accepted = _sbatch(script, arguments, before["folder"] if reads.is_folder(Path(before["folder"])) else None)
 
     submission = before.copy()
     submission["resumed_spec"] = spec_to_dict(spec)

@@ -13,6 +13,7 @@ from zrun.core.auth.exposed_token import locate_token
 from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_stat
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.launch.supervisor import backend
 
 LOCK_S: Final = 3.0
@@ -66,7 +67,7 @@ class LaunchFiles:
         self._folder.root.parent.parent.stat()
         private_files.make_folder(self._folder.root)
         for path, data in self._contents.items():
-            if not path.exists():
+            if not reads.exists(path):
                 atomic_files.write_bytes(path, data)
         if self._token_file != self._folder.token and not os.path.lexists(self._folder.token):
             self._folder.token.symlink_to(self._token_file)

@@ -21,6 +21,7 @@ from zrun.core.host.file_system import is_network
 from zrun.core.host.lease import Holder, Lease, read_holder
 from zrun.core.host.shared_files import FILE_MODE
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.task_files import task_number_file
 
 TAKEN_OVER: Final = 75
@@ -92,7 +93,7 @@ class RunLease:
                 if holder is not None and holder.is_on_this_machine:
                     inherited.leases.append(Lease(name, holder.number, mode))
                 # A task's own job is normally discarded, and would leave its lease among the checkpoints.
-                elif holder is None and (is_of_run or not task_number_file(folder).exists()):
+                elif holder is None and (is_of_run or not reads.exists(task_number_file(folder))):
                     inherited.leases.append(Lease(name, 1, mode))
                 elif is_of_run and holder is not None and holder.process is not None:
                     inherited.lost.set()

@@ -20,6 +20,7 @@ from zrun.core.host.procfs import read_start_time
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
+from zrun.core.storage import reads
 from zrun.launch.supervisor import backend, crash_loop
 from zrun.launch.supervisor.files import LaunchFiles, hold_lock
 from zrun.launch.supervisor.process import Child, children_of
@@ -184,7 +185,7 @@ class Supervision(ABC, Generic[C]):
         A coordinator that cannot write verdict.json, as on a full disk, reports the end by exiting with OVER_UNWRITTEN.
         """
         has_job_ended = self.coordinator.last_exit_code == OVER_UNWRITTEN or read_state(self.folder) in FINAL
-        return has_job_ended and not self.folder.resume_request.exists()
+        return has_job_ended and not reads.exists(self.folder.resume_request)
 
     def _give_up_if_hopeless(self, now: float) -> None:
         """Set `failure_reason` in the two cases in which starting a child again cannot help."""
@@ -263,7 +264,7 @@ class Supervision(ABC, Generic[C]):
         run_backend = backend.read(self.folder)
         if run_backend.agents or run_backend.hosts:  # the agents are started through srun, or over ssh
             return bool(children_of(self.agent.pid))
-        return any(SHM.glob(f"zrun-{self.folder.job}-*"))
+        return any(reads.glob(SHM, f"zrun-{self.folder.job}-*"))
 
     # --- the run directory
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.host import procfs
+from zrun.core.storage import reads
 from zrun.spec.identity.values import digest
 
 _MAX_TEXT_BYTES: Final = 1 << 20
@@ -50,7 +51,7 @@ def of_folder(path: Path, without_ports: Callable[[str], str]) -> str:
 def _files_below(top: Path) -> Iterator[Path]:
     for parent, folders, names in os.walk(top):
         folders.sort()
-        yield from filter(Path.is_file, (Path(parent, name) for name in sorted(names)))
+        yield from filter(reads.is_file, (Path(parent, name) for name in sorted(names)))
 
 
 def is_being_written(path: Path) -> bool:

@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.core.strings import moments
 from zrun.spec.identity.addresses import Addresses
 from zrun.spec.identity.temporary_paths import TemporaryPaths
@@ -101,7 +102,7 @@ class Reader:
         with suppress(OSError, ValueError):
             path = self._workdir / text
             is_older = path.stat().st_mtime < self._began - _PREPARED_BEFORE_S
-            return is_older and (path.is_file() or any(path.iterdir()))
+            return is_older and (reads.is_file(path) or any(path.iterdir()))
         return False
 
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.spec.identity import contents
 from zrun.spec.identity.values import Value, digest
 
@@ -55,12 +56,12 @@ class TemporaryPaths:
         path = self._workdir / text
         if text.startswith(_DESCRIPTORS):
             # Reading a pipe would take its data from the script. So it gets a random content, which equals no other.
-            content = contents.of_file(path, self._without_ports) if path.is_file() else uuid.uuid4().hex
+            content = contents.of_file(path, self._without_ports) if reads.is_file(path) else uuid.uuid4().hex
             return Value(text, shape=_TEMPORARY, content=content, is_written=True)
 
         path = path.resolve() if ".." in path.parts else path
         root = self._temporary_root(path)
-        if root is not None and not path.is_file():
+        if root is not None and not reads.is_file(path):
             return self._as_folder(text, path, root)
 
         is_temporary = root is not None
@@ -71,10 +72,10 @@ class TemporaryPaths:
 
     def _as_file(self, text: str, path: Path, *, is_temporary: bool, is_written: bool) -> Value | None:
         # For a link that the command has just made, the target's path stands for the content.
-        if is_written and path.is_symlink():
+        if is_written and reads.is_link(path):
             return Value(text, shape=text, content=digest(str(path.resolve())), is_written=True)
         # A file that is still open for writing, such as the log of `tee`, has no settled content.
-        if not path.is_file() or contents.is_being_written(path):
+        if not reads.is_file(path) or contents.is_being_written(path):
             return None
 
         file_stat = path.stat()
@@ -104,7 +105,7 @@ class TemporaryPaths:
         parts = list(path.relative_to(root).parts)
         top = root.joinpath(*parts[:1])
         # A new folder inherits the setgid bit, which Kubernetes' fsGroup sets on a volume such as /tmp.
-        is_private_folder = bool(parts) and top.is_dir() and top.stat().st_mode & 0o777 == 0o700
+        is_private_folder = bool(parts) and reads.is_folder(top) and top.stat().st_mode & 0o777 == 0o700
         # `mktemp -d` makes a private folder. If the project itself lies in that folder, its name still counts.
         if is_private_folder and not self._workdir.is_relative_to(top):
             parts[0] = _TEMPORARY

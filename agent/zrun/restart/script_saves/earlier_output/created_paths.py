@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves.earlier_output.own_folders import CREATED
 from zrun.restart.script_saves.file_events import is_the_scripts
@@ -25,6 +26,6 @@ class CreatedPaths:
         # Paths inside a recorded folder reach their limit first, which leaves room for further top-level folders.
         limit = _MAX_CREATED if path.parent in self._created else 2 * _MAX_CREATED
         is_new = len(self._created) < limit and path not in self._created and not os.path.lexists(path)
-        if is_new and path.parent.is_dir() and is_the_scripts(f"{path}/"):
+        if is_new and reads.is_folder(path.parent) and is_the_scripts(f"{path}/"):
             self._created.add(path)
             self._ledger.append(CREATED, path=str(path))

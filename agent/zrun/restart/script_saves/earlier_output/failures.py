@@ -14,6 +14,7 @@ from typing import Final, Protocol
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.errors import ZrunError
 from zrun.core.ipc.heartbeat import Flag
+from zrun.core.storage import reads
 from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves import own_errors
@@ -99,7 +100,7 @@ class FailureExaminer:
             has_loaded=progress.has_resumed(),
             may_be_option=self._handover.trial.is_first_suspect,
             is_from_argument=error is not None and self._is_from_argument(error),
-            needed_checkpoints=frozenset(filter(Path.exists, self._checkpoints) if needs_checkpoints else ()),
+            needed_checkpoints=frozenset(filter(reads.exists, self._checkpoints) if needs_checkpoints else ()),
         )
 
     def _find_folders(

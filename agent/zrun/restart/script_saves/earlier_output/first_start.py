@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
@@ -32,7 +33,7 @@ def record(ledger: Ledger) -> None:
         paths = {Path(name) for name in json.loads(file.read_text()) if is_the_scripts(f"{name}/")}
         # The list lacks files that native code has written, as in torch.save. Add those in the listed folders, or they
         # would be taken for another job's checkpoints.
-        paths |= {part for path in paths for part in path.glob("*") if _is_state_file(part)}
+        paths |= {part for path in paths for part in reads.glob(path, "*") if _is_state_file(part)}
         ledger.append(_FIRST_START, paths=sorted(map(str, paths)))
         file.unlink()
 
@@ -60,4 +61,4 @@ def may_have_caused(error: BaseException | None, ledger: Ledger) -> bool:
 
 
 def _is_state_file(path: Path) -> bool:
-    return file_types.kind_of_name(path) is Kind.STATE and path.is_file()
+    return file_types.kind_of_name(path) is Kind.STATE and reads.is_file(path)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, history
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.kept_files import is_folder
@@ -65,7 +66,7 @@ class OwnFolders:
 
         # Never rename a folder that holds the working directory, or zrun's own files.
         in_use = [Path(name).resolve() for name in (".", *env.select((env.RUN_DIR, env.CHECKPOINT_DIR)).values())]
-        created = {*filter(is_folder, _paths(entries, CREATED)), *filter(Path.exists, created_before_job)}
+        created = {*filter(is_folder, _paths(entries, CREATED)), *filter(reads.exists, created_before_job)}
         self._renamable = {path for path in created if not _holds(path, in_use)}
         """The folders that the job has created. Each is renamed only if `_is_own` finds nothing of others in it."""
 
@@ -108,7 +109,7 @@ class OwnFolders:
         If all that the job has saved there is gone, someone has put another folder in its place.
         """
         saved = [path for path in self._saved if path.is_relative_to(folder)]
-        if saved and not any(map(Path.exists, saved)):
+        if saved and not any(map(reads.exists, saved)):
             return False
         return not self._has_foreign(folder, rejects_unknown_folders=rejects_unknown_folders)
 
@@ -141,11 +142,11 @@ def _outermost(folders: Iterable[Path]) -> frozenset[Path]:
 
 
 def _is_small(folder: Path) -> bool:
-    if folder.is_file():
+    if reads.is_file(folder):
         return folder.stat().st_size <= _SMALL_BYTES
 
     total = 0
-    for path in folder.rglob("*"):
+    for path in reads.walk(folder):
         total += path.lstat().st_size
         if total > _SMALL_BYTES:
             return False

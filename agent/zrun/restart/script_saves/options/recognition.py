@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.storage import reads
 from zrun.restart.script_saves.options import resume_names
 
 _RESUMES: Final = re.compile(r"^(?!.*\b(not|no|without|instead|don't)\b).*\b(resum(e|es|ing)|continue training)\b")
@@ -74,7 +75,7 @@ def starting_point(action: argparse.Action, namespace: Any) -> Path | None:
     value = getattr(namespace, action.dest, None)
     if not isinstance(value, str | Path) or str(value) in ("", ".", *KEYWORDS):
         return None
-    return Path(value).resolve() if "://" in str(value) or Path(value).exists() else None
+    return Path(value).resolve() if "://" in str(value) or reads.exists(Path(value)) else None
 
 
 def spelling_of(action: argparse.Action) -> str:

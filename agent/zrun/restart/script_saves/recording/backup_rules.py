@@ -9,6 +9,7 @@ There are three rules:
 
 from pathlib import Path
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
@@ -59,7 +60,7 @@ class BackupRules:
             # The script can no longer load this checkpoint afterwards, so decide now whether it has resumed.
             self._resumption.before_save()
         file = self._earlier.pop(path, None)
-        if file is None or not path.is_file():
+        if file is None or not reads.is_file(path):
             return
         # Only the files of a save have a `kind`, and the others are logs. A script that has resumed may replace or
         # prune its old saves, as it would without a restart. replacement_keeper.py keeps those of other series.
@@ -86,7 +87,7 @@ class BackupRules:
             return False  # this attempt has written it, so the earlier content is gone already
         if self._removed.has_kept_file(path):
             return False  # the removal of a folder is reported again for each of its files
-        if not path.is_file():
+        if not reads.is_file(path):
             return False
 
         if self._earlier.pop(path, None) is not None:

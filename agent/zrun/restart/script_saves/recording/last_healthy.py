@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.ipc.events import RankEventKind
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
 from zrun.restart.script_saves.recording.backups import Backups
@@ -91,7 +92,7 @@ class LastHealthySave:
         places = kept_files.places(self._backups.folder, Path(f"before-step-{bad_step}"), root.parent)
         means = kept_files.means_against(in_place=in_place)
         try:
-            for path in filter(Path.is_file, paths_to_preserve):
+            for path in filter(reads.is_file, paths_to_preserve):
                 relative_path = path.relative_to(root.parent)
                 backup = kept_files.keep(path, [place / relative_path for place in places], *means)
                 if path in choice.safe_files:

@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.formats.checkpoint.directory import CONTROL
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
@@ -127,7 +128,7 @@ class FileOperations:
     def _move(self, source: Path, target: Path) -> None:
         """Back up what the rename will replace, and list each moved file under its new path."""
         replaces_earlier_file = target in self._earlier
-        if source.is_dir():
+        if reads.is_folder(source):
             self._recorder.record_folder(staging.final_name(target))
         self._back_up(target, in_place=False)
         if _is_occupied_folder(target):  # the rename is bound to fail, so the files stay where they are
@@ -153,7 +154,7 @@ class FileOperations:
             self._recorder.save_ids_by_path[new_path] = self._recorder.save_ids_by_path.pop(path)
 
         step = self._recorder.step_of(new_path)
-        self._ledger.append("moved", path=str(path), target=str(new_path), step=step, new=not new_path.exists())
+        self._ledger.append("moved", path=str(path), target=str(new_path), step=step, new=not reads.exists(new_path))
 
     def _remove(self, root: Path) -> None:
         """Back up the files that must survive the deletion of `root`, and drop all its files from the lists."""
@@ -193,6 +194,6 @@ class FileOperations:
 
 def _is_occupied_folder(path: Path) -> bool:
     try:
-        return path.is_dir() and not path.is_symlink() and any(path.iterdir())
+        return reads.is_folder(path) and not reads.is_link(path) and any(path.iterdir())
     except OSError:
         return False

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.formats.script_saves.history import Files, SaveId
@@ -75,7 +76,7 @@ class SaveRecorder:
         """
         is_named_like_save = re.search(r"\d", path.name) or file_types.is_named_checkpoint(path)
         is_training = self._resumption.has_taken_step or self.early_saves.passes
-        is_new = is_training and self.is_tracked(path) and not path.exists()
+        is_new = is_training and self.is_tracked(path) and not reads.exists(path)
         if not is_named_like_save or not is_new or file_types.is_temporary(path):
             return
         if self._resumption.has_taken_step:
@@ -117,7 +118,7 @@ class SaveRecorder:
         async_save = self._find_async_save(path)
         save = async_save.id if async_save else self._current_save()
         self.save_ids_by_path[path] = save
-        fields = {"kind": kind, "setup": not has_trained, "save": save, "new": not path.exists(), "holds": holds}
+        fields = {"kind": kind, "setup": not has_trained, "save": save, "new": not reads.exists(path), "holds": holds}
         self._enter_in_save("written", path, **fields, **({"passes": passes} if passes else {}))
 
         if async_save is not None:

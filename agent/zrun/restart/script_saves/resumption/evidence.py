@@ -11,6 +11,7 @@ may then add these events to the ledger, to which all ranks append:
 
 from pathlib import Path
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, history, saves
 from zrun.formats.script_saves.history import Files, SavedFile, SaveId
 from zrun.formats.script_saves.ledger import Entry, Ledger
@@ -124,13 +125,13 @@ class ResumeEvidence:
 
     def furthest_read(self) -> tuple[SaveId, Path] | None:
         """Return the save with the highest step among those that were read, with one of its files."""
-        reads = []
+        saves_read = []
         for entry in self._reads_of_attempt():
             if "path" in entry:
                 path = Path(entry["path"])
                 attempt = self.checkpoints[path].attempt if path in self.checkpoints else self._rank.attempt
-                reads.append((history.save_of(entry) or SaveId(attempt, entry.get("saved_step", 0)), path))
-        return max(reads, key=lambda read: (read[0].step, read[0].attempt), default=None)
+                saves_read.append((history.save_of(entry) or SaveId(attempt, entry.get("saved_step", 0)), path))
+        return max(saves_read, key=lambda read: (read[0].step, read[0].attempt), default=None)
 
     def _reads_of_attempt(self) -> list[Entry]:
         return [entry for entry in self._ledger.read_attempt() if entry["event"] in {"resumed", "read"}]
@@ -185,4 +186,4 @@ class ResumeEvidence:
 
 def _is_usable(path: Path) -> bool:
     """A script is right to ignore the temporary file of a save that has failed."""
-    return file_types.is_complete(path) if file_types.is_temporary(path) else path.exists()
+    return file_types.is_complete(path) if file_types.is_temporary(path) else reads.exists(path)

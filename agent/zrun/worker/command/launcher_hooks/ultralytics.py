@@ -18,6 +18,7 @@ from typing import Any
 from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.script_saves.ultralytics_calls import describe_call, read_calls
 from zrun.worker.command.earlier_launches import would_resume
 
@@ -62,7 +63,7 @@ class _Launches:
             return original(trainer, *args, **kwargs)
 
         results = request.results.get(trainer.save_dir)
-        if results and not trainer.csv.exists():
+        if results and not reads.exists(trainer.csv):
             trainer.csv.write_bytes(results)
         resume = trainer.resume
         trainer.resume = resume or results is not None  # the library then keeps the folder
@@ -94,7 +95,7 @@ def _find_unfinished_outputs(context: CommandContext, key: str) -> list[Path]:
     """Return the folders in which the runs that this command may continue have saved this training."""
     if "fresh" in context.options:
         return []
-    runs = map(RunFolder, {record.parent for record in Path(context.runs).glob("*/launch-*.json")})
+    runs = map(RunFolder, {record.parent for record in reads.glob(Path(context.runs), "*/launch-*.json")})
     return [
         call.folder for run in runs if would_resume(context, run) for call in read_calls(run, key) if call.has_saved
     ]

@@ -24,6 +24,7 @@ from zrun.core.host import atomic_files, procfs, trust
 from zrun.core.host.ports import free_port
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.task_files import join_records
 from zrun.worker.command.earlier_launches import would_resume
 
@@ -46,7 +47,7 @@ def find_run(context: CommandContext, key: str) -> RunFolder | None:
     """Return an unfinished run in which this command's tasks have joined. All tasks find the same one."""
     for folder in map(RunFolder, sorted(procfs.list_or_empty(Path(context.runs)))):
         with suppress(OSError):  # the run is another user's
-            has_key = (join_records(folder) / key).exists()
+            has_key = reads.exists(join_records(folder) / key)
             # The modes are the user's decision, as for any run that resumes. `chmod -R g+rwX` must not hide this one.
             places = (folder.root, join_records(folder))
             if has_key and would_resume(context, folder) and not any(map(trust.describe_foreign_ownership, places)):

@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.storage import reads
+
 JOIN: Final = "join"
 NOT_TASKS: Final = "not tasks"
 """The decision if the group has processes that a task has started, and not srun.
@@ -105,7 +107,7 @@ class Vote:
     def _cast(self, task: Task, first: Task) -> None:
         """Object if this member cannot form one job with rank 0, which is `first`. Otherwise count it as ready."""
         # Equal paths may be on different local disks, so rank 0's folder must also be visible from here.
-        shares_runs = task.runs == first.runs and Path(first.own_folder).exists()
+        shares_runs = task.runs == first.runs and reads.exists(Path(first.own_folder))
         if task.obstacle:
             self._store.set(f"{_PREFIX}obstacle", task.obstacle)
         if task.command_key != first.command_key or not shares_runs:

@@ -16,6 +16,7 @@ from zrun.client.unpacked_bundle import require_whole_run
 from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, is_url, parse_location
 from zrun.formats.checkpoint import manifest
@@ -38,14 +39,14 @@ def resolve_directory(where: str | None, *, changes: bool = False) -> StoragePat
         return location.parent if get_storage(location).exists(location / manifest.MANIFEST) else location
 
     # A job's id has no slash, so such an argument is a path even if it does not exist.
-    if where is not None and (Path(where).is_dir() or "/" in where):
+    if where is not None and (reads.is_folder(Path(where)) or "/" in where):
         path = Path(where)
-        if not path.is_dir():
+        if not reads.is_folder(path):
             raise NotFoundError(f"no such directory: {where}")
         # Only a run directory has this file.
-        if (path / "spec.json").is_file():
+        if reads.is_file(path / "spec.json"):
             return _run_checkpoint_dir(path)
-        return path.parent if (path / manifest.MANIFEST).is_file() else path
+        return path.parent if reads.is_file(path / manifest.MANIFEST) else path
     target = find(where)
     announce_choice(where, target)
     if changes:
@@ -69,10 +70,10 @@ def read_retention(where: str | None) -> dict[str, Any] | None:
     """Return the job's `checkpoint.keep`: {} for the defaults, None if `where` belongs to no known run."""
     if where is not None and is_url(where):
         return None
-    if where is not None and (Path(where).is_dir() or "/" in where):
+    if where is not None and (reads.is_folder(Path(where)) or "/" in where):
         # The path may be a run directory, its checkpoint directory or one checkpoint.
         candidates = (Path(where), *Path(where).absolute().parents[:2])
-        root = next((path for path in candidates if (path / "spec.json").is_file()), None)
+        root = next((path for path in candidates if reads.is_file(path / "spec.json")), None)
     else:
         folder = find(where).folder
         root = folder.root if folder is not None else None

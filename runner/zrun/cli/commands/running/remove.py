@@ -26,6 +26,7 @@ from zrun.client.lookup import find
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
+from zrun.core.storage import reads
 from zrun.launch import command_record
 from zrun.launch.runs import launch_lock
 
@@ -136,7 +137,7 @@ def _state(folder: RunFolder) -> str:
 def _ended_at(folder: RunFolder) -> float:
     """Return when the run ended. One that was cancelled in Slurm's queue may have no verdict, or an old one."""
     files = (folder.verdict_file, slurm_record.locate(folder))
-    return max((file.stat().st_mtime for file in files if file.exists()), default=math.inf)
+    return max((file.stat().st_mtime for file in files if reads.exists(file)), default=math.inf)
 
 
 def _remove(
@@ -168,7 +169,7 @@ def _remove(
         needed_places = list_needed_places(others)  # these too may have changed during the question
         for folder, row in rows.items():
             address = coordinators.get(folder.job, "")
-            is_of_cluster = bool(address) or folder.environment_file.exists()
+            is_of_cluster = bool(address) or reads.exists(folder.environment_file)
             with launch_lock(folder.root.parent):  # it may have been resumed or pinned during the question
                 obstacle = find_obstacle(folder, needed_places, unfinished=unfinished)
                 if not obstacle:
@@ -177,7 +178,7 @@ def _remove(
                 problems = [f"{folder.job}: {obstacle}"] if obstacle else plan_removal(folder).execute()
             row["deleted"] = not problems
             errors += problems[:5]  # a few examples per run are enough to show
-            if is_of_cluster and not folder.root.exists():  # a run that keeps a checkpoint stays listed
+            if is_of_cluster and not reads.exists(folder.root):  # a run that keeps a checkpoint stays listed
                 try:
                     _warn(forget_run(folder.job, folder, address, silent, was_deleted=True))
                 except StillNeededError as error:
