@@ -19,7 +19,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.restart.script_saves import contents, hooks, room
-from zrun.restart.script_saves.file_events import FileEvent, Operation, real_path
+from zrun.restart.script_saves.file_events import FileEvent, Operation, path_of_file, real_path
 from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.restart.script_saves.recording.archives import Archives
 from zrun.restart.script_saves.tracker import Tracker
@@ -142,7 +142,7 @@ def _report_final_weights(value: object, file: object, examine: _Examine) -> Non
     if tracker is None or tracker.is_paused or tracker.rank.is_forked_child or isinstance(file, io.BytesIO):
         return
     with tracker.guard:
-        path = real_path(file) or real_path(getattr(file, "name", None))
+        path = path_of_file(file)
         if path is None or path.suffix != ".distcp":  # `_save_shards` reports DCP's save as a whole
             tracker.rank.part(FinalWeights).script_saved(value, path, examine)
 
@@ -161,8 +161,8 @@ def _note_buffer(tracker: Tracker, value: object, buffer: io.BytesIO) -> None:
 
 def _report_save(tracker: Tracker, value: object, file: object, examine: _Examine) -> None:
     """Tell the tracker that `value` is about to be written to `file`, which is a path or a stream."""
-    path = real_path(file) or real_path(getattr(file, "name", None))
-    # A stream without a name may be a member of a zip file that this thread has just created.
+    path = path_of_file(file)
+    # A stream without a path may be a member of a zip file that this thread has just created.
     archive = tracker.rank.part(Archives).find_for_stream(file) if path is None else None
     if archive is not None:
         path = archive.path

@@ -1,4 +1,4 @@
-"""Finds the file behind a stream without a name, such as the member of a zip file that `torch.save` writes into."""
+"""Finds the file behind a stream without a path, such as the member of a zip file that `torch.save` writes into."""
 
 import io
 import threading
