@@ -82,7 +82,7 @@ def check(case, folder, checkout=ROOT):
     assert expected in output, f"torchrun gave {expected}:\n{output}"
     warnings = re.findall(r"(?m)^zrun: warning: (.*)", output)
     limitations = [text for text in warnings if "early exception detection is off" in text]
-    assert bool(limitations) != expected.startswith(tuple(f"Python 3.{n}." for n in range(11, 15))), warnings
+    assert bool(limitations) == expected.startswith("Python 3.10."), warnings
     assert not status.get("resume_risks"), status["resume_risks"]
     return "\n    warning: ".join([expected, *warnings])
 

@@ -6,7 +6,9 @@ import tomllib
 
 import pytest
 from packaging.requirements import Requirement
-from tests.support import wheel_job
+from tests.environments import matrix
+from tests.support import older_python, wheel_job
+from tests.support.core.hook_targets import python_with_the_oldest_torch
 
 # tests/environments/matrix.py covers old versions of torch. The other packages need a newer typing_extensions.
 NOT_PINNED = {"torch", "typing_extensions"}
@@ -36,9 +38,12 @@ STACKS = {
 }
 
 
+def project():
+    return tomllib.loads((wheel_job.ROOT / "pyproject.toml").read_text())["project"]
+
+
 def requirements():
-    project = tomllib.loads((wheel_job.ROOT / "pyproject.toml").read_text())["project"]
-    return [Requirement(text) for text in project["dependencies"]]
+    return [Requirement(text) for text in project()["dependencies"]]
 
 
 def oldest_versions():
@@ -57,7 +62,19 @@ def test_zrun_accepts_the_versions_that_a_training_stack_has(stack):
     assert [name for name, version in versions.items() if version not in accepted[name]] == []
 
 
+@pytest.mark.system("micromamba")
+@pytest.mark.extended
+@pytest.mark.cold
+@pytest.mark.timeout(1200)
+def test_a_killed_job_resumes_on_the_oldest_pythons(tmp_path):
+    """The command line, the coordinator and the agent run on their oldest Python, and the ranks on theirs."""
+    assert project()["requires-python"] == f">={older_python.VERSION}"
+    result = matrix.check(f"{older_python.with_dependencies()},ranks={python_with_the_oldest_torch()}", tmp_path)
+    assert result.startswith("Python 3.10.")
+
+
 @pytest.mark.long
+@pytest.mark.older_python
 @pytest.mark.system("git")
 @pytest.mark.timeout(1200)
 def test_a_job_and_the_control_plane_tests_pass(tmp_path):

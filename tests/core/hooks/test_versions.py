@@ -57,6 +57,8 @@ def test_the_table_agrees_with_the_requirements_and_the_recorder():
 def python_with_the_oldest_frameworks():
     pins = [f"{DISTRIBUTIONS.get(library, library)}=={SUPPORTED[library][0]}.*" for library in OTHERS]
     pins.append(f"pytorch-lightning=={SUPPORTED['lightning'][0]}.*")
+    # Trainer imports datasets if it is there, so pip must choose one that suits the old huggingface_hub.
+    others = ["tensorboard", "datasets>=5"]
     ours = Path(pytest.__file__).parents[1]
 
     def install(folder):
@@ -65,13 +67,13 @@ def python_with_the_oldest_frameworks():
         (site,) = folder.glob("lib/*/site-packages")
         (site / "remaining.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
         # DeepSpeed is built in isolation: its setup.py and setuptools' plugins would import old and new packages.
-        # Trainer imports datasets if it is there, so pip must choose one that suits the old huggingface_hub.
-        subprocess.run([folder / "bin/python", *PIP[1:], "--use-pep517", *pins, "tensorboard", "datasets"], check=True)
+        subprocess.run([folder / "bin/python", *PIP[1:], "--use-pep517", *pins, *others], check=True)
 
-    return cached("oldest-frameworks", [], install, facts=[pins, ours, installed_libraries()]) / "bin/python"
+    return cached("oldest-frameworks", [], install, facts=[pins, others, ours, installed_libraries()]) / "bin/python"
 
 
 @pytest.mark.long
+@pytest.mark.older_python
 @pytest.mark.timeout(1200)
 @pytest.mark.disables_hooks  # test_finished_trainer.py does so on purpose; the inner run checks each of its tests
 def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):

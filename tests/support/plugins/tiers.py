@@ -32,6 +32,7 @@ pytest_plugins = [
     "tests.support.plugins.frozen_heap",
     "tests.support.plugins.layers",
     "tests.support.plugins.no_processes",
+    "tests.support.plugins.older_python",
     "tests.support.plugins.release",
     "tests.support.plugins.scheduling",
 ]
