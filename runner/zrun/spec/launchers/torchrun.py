@@ -89,8 +89,8 @@ def parse_with_installed(
         return parser.parse(words)
 
     installed = installed_torchrun.read_options()  # maps each name to whether it is a flag
-    # The options in `advice` are not new: zrun knows them, and rejects them with that advice.
-    newer = [name for name in installed if name not in parser.names and name not in PARSER.advice]
+    # The options in `refused` are not new: zrun knows them, and rejects them with a hint.
+    newer = [name for name in installed if name not in parser.names and name not in PARSER.refused]
     flags = [name for name in newer if installed[name]]
     pairs, program = replace(parser, names=(*parser.names, *newer), flags=(*parser.flags, *flags)).parse(words)
 

@@ -136,7 +136,7 @@ class OptionParser:
         if name not in self.names:  # it may be an abbreviation
             matches = [candidate for candidate in self.names if candidate.startswith(name)]
         if name in self.refused:
-            raise Wrong(f"zrun does not take {self.launcher}'s option {quoted(option)}", self.refused[name])
+            raise Wrong(f"zrun does not take the option {quoted(option)}", self.refused[name])
         if not matches:
             raise Wrong(f"{self.launcher} has no option {quoted(option)}", self._advise(name))
         if len(matches) > 1:

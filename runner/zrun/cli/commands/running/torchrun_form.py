@@ -58,7 +58,7 @@ PARSER: Final = replace(
     flags=(*torchrun.PARSER.flags, *_OWN_FLAGS),
     short={**torchrun.PARSER.short, "-h": "help"},
     optional=("resume",),
-    advice={**other_options.ADVICE, **torchrun.PARSER.advice},
+    advice=other_options.ADVICE,
 )
 # These options are no job fields. They are stored with the job, for its verdict and for the launches below it. zrun
 # adds the last two itself: the command line as it was typed, and the job that sends the notifications.
