@@ -100,11 +100,13 @@ def test_tenacity_is_not_imported_without_a_retry(reply, monkeypatch):
 def test_only_https_to_a_public_host_uses_a_proxy(monkeypatch, address, contacted):
     hosts = []
 
-    def connect(where, *_, **__):
-        hosts.append(where[0])
+    def resolve(host, *_, **__):
+        hosts.append(host)
         raise ConnectionRefusedError
 
-    monkeypatch.setattr("socket.create_connection", connect)
+    monkeypatch.setattr("socket.getaddrinfo", resolve)
+    for method in ("connect", "connect_ex"):  # however a library connects, nothing leaves this process
+        monkeypatch.setattr(socket.socket, method, lambda _, where: pytest.fail(f"connected to {where}"))
     for name in ("http_proxy", "https_proxy", "all_proxy"):
         monkeypatch.setenv(name, "http://proxy.example:3128")
     monkeypatch.setenv("no_proxy", "localhost")
