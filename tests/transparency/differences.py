@@ -75,7 +75,9 @@ LAUNCHER_LINES = _row(
     "The launcher's lines",
     "torchrun's log lines and its report of a failure are missing, as are DeepSpeed's",
     rules.missing_text("stderr|screen", rb"[WE]\d{4} [\d:.]+ \d+ \S*torch/distributed/\S+\.py:\d+\] .*\n"),
-    rules.missing_text("stderr|screen", rb'(?s)Traceback \(most recent call last\):\s+File "[^"]+/torchrun".*'),
+    rules.missing_text(
+        "stderr|screen", rb'(?s)Traceback \(most recent call last\):\s+File (\x1b\[\d+m)?"[^"]+/torchrun".*'
+    ),
     rules.missing_text("stdout", rb".*\[launch\.py:\d+:main\] [Pp]rocess \d+ (spawned|exits successfully).*\n"),
 )
 STREAMS = _row(

@@ -53,6 +53,7 @@ def test_a_cgroup_is_looked_for_below_our_own_and_never_where_memory_is_counted(
     assert [str(path) for path in mounted(monkeypatch, mounts, groups)] == found
 
 
+@pytest.mark.forks
 def test_a_machine_without_a_delegated_cgroup_fails_no_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A folder that can be made but takes nobody, and one that cannot be made."""
     monkeypatch.setattr(cgroup, "own_folders", lambda: [tmp_path / "missing", Path("/proc")])

@@ -3,6 +3,7 @@
 import sys
 
 AT_FIRST_LINE = set(sys.modules)
+PYTHONS_OWN = ("_sysconfigdata", "_missing_stdlib_info", "__mp_main__")  # `sys.stdlib_module_names` lacks these
 
 import builtins  # noqa: E402
 import fcntl  # noqa: E402
@@ -42,7 +43,7 @@ def _process():
     main = sys.modules["__main__"]
     packages = {name.partition(".")[0] for name in AT_FIRST_LINE} - {*sys.stdlib_module_names, "zrun"}
     facts = {
-        "packages": sorted(name for name in packages if not name.startswith(("_sysconfigdata", "__mp_main__"))),
+        "packages": sorted(name for name in packages if not name.startswith(PYTHONS_OWN)),
         "multiprocessing finds main": __import__("multiprocessing")
         and sys.modules["__mp_main__"].__file__ == main.__file__,
         "executable": sys.executable,
