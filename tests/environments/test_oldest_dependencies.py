@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import tomllib
 
 import pytest
 from packaging.requirements import Requirement
@@ -38,12 +37,8 @@ STACKS = {
 }
 
 
-def project():
-    return tomllib.loads((wheel_job.ROOT / "pyproject.toml").read_text())["project"]
-
-
 def requirements():
-    return [Requirement(text) for text in project()["dependencies"]]
+    return [Requirement(text) for text in older_python.PROJECT["dependencies"]]
 
 
 def oldest_versions():
@@ -68,7 +63,7 @@ def test_zrun_accepts_the_versions_that_a_training_stack_has(stack):
 @pytest.mark.timeout(1200)
 def test_a_killed_job_resumes_on_the_oldest_pythons(tmp_path):
     """The command line, the coordinator and the agent run on their oldest Python, and the ranks on theirs."""
-    assert project()["requires-python"] == f">={older_python.VERSION}"
+    assert older_python.PROJECT["requires-python"] == f">={older_python.VERSION}"
     result = matrix.check(f"{older_python.with_dependencies()},ranks={python_with_the_oldest_torch()}", tmp_path)
     assert result.startswith("Python 3.10.")
 

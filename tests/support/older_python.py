@@ -13,7 +13,8 @@ VERSION = "3.11"
 """The oldest Python that zrun's own processes support."""
 IS_RUNNING = "{}.{}".format(*sys.version_info) == VERSION
 TORCH = [f"python={VERSION}", "pytorch=2.13.0=cpu_generic*"]
-PROJECT, CONSTRAINTS = ROOT / "pyproject.toml", ROOT / "deploy/constraints.txt"
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+CONSTRAINTS = ROOT / "deploy/constraints.txt"
 
 
 def conda_python(name, packages, pip_arguments=()):
@@ -34,14 +35,13 @@ def conda_python(name, packages, pip_arguments=()):
             }
             subprocess.run(pip, env=os.environ | env, check=True)
 
-    sources = [PROJECT, CONSTRAINTS] if pip_arguments else []
-    return cached(name, sources, install, [*packages, *pip_arguments], movable=False) / "env/bin/python"
+    sources, facts = ([CONSTRAINTS], [*packages, *pip_arguments, PROJECT]) if pip_arguments else ([], packages)
+    return cached(name, sources, install, facts, movable=False) / "env/bin/python"
 
 
 def with_dependencies():
     """Return a Python that can run zrun's own processes. It has neither zrun nor torch."""
-    dependencies = tomllib.loads(PROJECT.read_text())["project"]["dependencies"]
-    wanted = [text for text in dependencies if Requirement(text).name != "torch"]
+    wanted = [text for text in PROJECT["dependencies"] if Requirement(text).name != "torch"]
     return conda_python("older-dependencies", [f"python={VERSION}", "pip"], wanted)
 
 
