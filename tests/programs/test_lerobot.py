@@ -13,7 +13,7 @@ from tests.programs.tools import HERE, TOOLS, PlannedFault
 from tests.programs.trial import BIN, Trial, prepare
 from tests.stories.promises import check_promises
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.older_python, pytest.mark.timeout(900)]
 
 SETTINGS = TOOLS["lerobot"].command.partition("lerobot-train")[2].replace("--steps=60", "--steps=30")
 TRAIN = f"lerobot-train{SETTINGS}"

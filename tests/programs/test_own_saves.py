@@ -23,6 +23,10 @@ COMMANDS = {
     "megatron": [str(SCRIPTS / "megatron_gpt.py")],
 }
 LAYOUTS = ("data", "tensor", "pipeline", "asynchronous")
+PROGRAMS = [
+    *(pytest.param(("torchtitan", layout), marks=pytest.mark.older_python) for layout in LAYOUTS),
+    *(("megatron", layout) for layout in LAYOUTS),
+]
 STEPS, INTERVAL, WITHIN_S = 16, 10, 600
 
 
@@ -59,7 +63,7 @@ class Program:
         return job.launches[-1]
 
 
-@pytest.fixture(scope="module", params=[(name, layout) for name in COMMANDS for layout in LAYOUTS], ids="-".join)
+@pytest.fixture(scope="module", params=PROGRAMS, ids="-".join)
 def program(request, program_packages, program_source, tmp_path_factory):
     name, layout = request.param
     env = {key: value for key, value in os.environ.items() if not key.startswith("ZRUN_")} | build.variables()

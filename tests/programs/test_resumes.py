@@ -10,6 +10,7 @@ from tests.programs.interrupted import DRIVERS, interrupt, saved_sizes  # noqa: 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 
 
+@pytest.mark.older_python
 def test_grpo_resumes_inside_a_block_of_generations(tmp_path, program_packages):
     run, exact = interrupt(tmp_path, DRIVERS / "grpo.py", [program_packages("trl")], kill=14, preempt=25)
     assert run.job.verdict["attempts"][-1]["resumed_step"] % 8, "the stop fell between two blocks"
@@ -23,6 +24,7 @@ def test_qlora_resumes_with_its_cast_biases_and_saves_no_base_model(tmp_path, pr
     assert max(saved_sizes(run.job)) < (run.job.folder / "base" / "model.safetensors").stat().st_size / 30
 
 
+@pytest.mark.older_python
 def test_mmengine_gets_a_value_for_its_resume_option(tmp_path, program_packages):
     packages = [program_packages("mmengine")]
     _, exact = interrupt(tmp_path, DRIVERS / "mm.py", packages, "--work-dir output", kill=16, preempt=34)

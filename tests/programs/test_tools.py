@@ -5,7 +5,7 @@ The truth is the same command without zrun, and the weights that each rank has a
 
 import pytest
 from tests.null_gpu import build
-from tests.programs.tools import TOOLS
+from tests.programs.tools import NEED_OLDER_PYTHON, TOOLS
 from tests.programs.trial import BIN, Trial, prepare
 from tests.stories.promises import check_promises
 
@@ -14,7 +14,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
 CLASSES = {"kill": "crash", "hang": "hang"}
 
 
-@pytest.mark.parametrize("name", TOOLS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.older_python) if name in NEED_OLDER_PYTHON else name for name in TOOLS],
+)
 def test_a_tool_resumes_as_promised(tmp_path, program_packages, offline, name):
     tool = TOOLS[name]
     packages = [program_packages(tool.packages)]

@@ -16,7 +16,7 @@ from tests.null_gpu import build
 from tests.programs.tools import HERE
 from tests.programs.trial import BIN, PREEMPTED, WITHIN_S, prepare
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.older_python, pytest.mark.timeout(1800)]
 
 ZRUN = BIN / "zrun"
 SETTINGS = {

@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 HERE = Path(__file__).parent
+NEED_OLDER_PYTHON = {"axolotl", "chemprop", "ignite", "keras", "lerobot", "llamafactory", "nnunet", "ray", "swift"}
+"""The tools that pin a package without a build for the newest Python."""
 
 
 @dataclass(frozen=True)
