@@ -5,11 +5,13 @@ are complete, the command writes them to the manual and draws the chart. For a s
 
     python -m benchmarks.recovery --results /tmp/try.json --trials 1 --warm-up 0 --launchers zrun torchrun
 
-It installs the peers in ~/.cache. It needs Python 3.11 or 3.12, Trainer, `unshare`, `ip`, and root or user namespaces.
+It installs the peers in ~/.cache. It needs Trainer, `unshare`, `ip`, and root or user namespaces. The pinned NVRx and
+torchft need Python 3.11 or 3.12. On a newer one, it installs 3.11 with micromamba, and runs all launchers on that.
 """
 
 import argparse
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -19,7 +21,10 @@ from pathlib import Path
 from benchmarks.recovery import report
 from benchmarks.recovery.launchers import LAUNCHERS, install
 from benchmarks.recovery.results import FAULTS, JOBS, PUBLISHED, Results, Settings, Turn, launchers_of, turns
+from tests.support import older_python
 
+PEERS_PYTHON = (3, 12)
+"""The newest for which all pinned peers have a build."""
 SET_UP = """
 PATH="$PATH:/usr/sbin" ip link set lo up
 hostname localhost
@@ -51,6 +56,17 @@ def measure(path: Path, turn: Turn, wanted: list[str]) -> bool:
     return True
 
 
+def move_to_the_peers_python() -> None:
+    """Do so whichever launchers are selected, or one file could get the results of two environments."""
+    if sys.version_info[:2] <= PEERS_PYTHON:
+        return
+    if not shutil.which("micromamba"):
+        raise SystemExit("NVRx and torchft need Python 3.11 or 3.12: run this with one of them, or install micromamba")
+    python = older_python.with_everything()
+    print(f"continuing with {python}, because NVRx and torchft need an older Python", flush=True)
+    os.execv(python, [python, "-m", "benchmarks.recovery", *sys.argv[1:]])
+
+
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # end the job as on Ctrl-C
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -71,6 +87,7 @@ def main() -> None:
     results = Results.load(path) if path.exists() else Results(settings)
     if results.settings != settings:
         parser.error(f"{path} was measured with {results.settings}; use those, or name another file with --results")
+    move_to_the_peers_python()
 
     selected = [(job, name) for job in options.jobs for name in launchers_of(job) if name in options.launchers]
     if options.again:
