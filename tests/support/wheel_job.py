@@ -20,6 +20,7 @@ TORCH_ONLY = (
     "torch",
     "torchgen",
     "functorch",
+    "nvidia",
     "typing_extensions",
     "sympy",
     "mpmath",
