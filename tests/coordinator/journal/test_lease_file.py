@@ -5,6 +5,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from zrun.coordinator.journal.log import Journal
 
 HOLD = """
 import sys, time
+from contextlib import closing
 from pathlib import Path
 from zrun.coordinator.journal.lease_file import LeaseFile
 LeaseFile(Path(sys.argv[1]), lambda: None, lease_s=1.0)
@@ -72,7 +74,8 @@ def test_a_journal_under_a_lease_file_has_no_wal_and_is_read_by_the_next_coordin
         assert not list(tmp_path.glob("*-wal"))
         assert path.with_name("journal.db.lease").exists()
         opened.close()
-    assert sqlite3.connect(path).execute("pragma journal_mode").fetchone() == ("delete",)
+    with closing(sqlite3.connect(path)) as connection:
+        assert connection.execute("pragma journal_mode").fetchone() == ("delete",)
 
 
 def test_a_renewal_opens_the_file_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

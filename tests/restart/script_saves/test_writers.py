@@ -27,8 +27,6 @@ pytestmark = [
     pytest.mark.filterwarnings(
         "ignore:The `srun` command", "ignore:`torch.jit.script", "ignore:Detected an existing checkpoint"
     ),
-    # From the extension of `kernels`, which transformers imports. As an error, it fails that import.
-    pytest.mark.filterwarnings("ignore:type .* has multiple Py_tp_repr:DeprecationWarning"),
 ]
 
 LIBRARIES = {
