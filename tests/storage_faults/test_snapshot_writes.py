@@ -20,7 +20,7 @@ ALL = dict.fromkeys(range(3), (0, 1, 2))
 FIRST_LOST = {1: (1, 2), 2: (1, 2)}
 ONE_WRITER = {1: (1, 2)}
 EFFECTS = {"eio": "rcs", "enospc": "s", "kill": "cs"}
-KILLED_AT_COMMIT = Point("kill", "link", "*/manifest.json", 1, rank=1)
+KILLED_AT_COMMIT = Point("kill", "linkat", "*/manifest.json", 1, rank=1)
 
 
 @pytest.fixture(scope="module")
