@@ -6,10 +6,12 @@ import os
 import re
 import select
 import shutil
+import signal
 import struct
 import subprocess
 import sys
 import termios
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -90,9 +92,19 @@ class Side:
 
     def finish(self):
         """Wait until the line has ended and nothing holds its streams. Return its status."""
-        for process in (self.process, *self.readers):
-            process.wait(LIMIT_S)
+        self.process.wait(LIMIT_S)
+        if not self.has_zrun:
+            self._end_fork_servers()
+        for reader in self.readers:
+            reader.wait(LIMIT_S)
         return self.process.returncode
+
+    def _end_fork_servers(self):
+        """Under torchrun, the fork server of a killed rank and its loader's workers keep each other alive for good."""
+        for pid in self.job.processes():
+            with suppress(OSError):
+                if b"multiprocessing.forkserver" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                    os.kill(pid, signal.SIGKILL)
 
     def run(self, line):
         """Return the status, stdout and stderr of this line alone."""

@@ -70,7 +70,8 @@ def _builtins():
     return {f"builtin {name}": repr(type(value)) for name, value in vars(builtins).items()}
 
 
-AT_IMPORT = _descriptors() | _process()
+# A fork server imports the script too, and has no main file at that time.
+AT_IMPORT = _descriptors() | _process() if hasattr(sys.modules["__main__"], "__file__") else {}
 
 
 def record(name="main", **more):
