@@ -45,7 +45,30 @@ class Warm(DataLoader):
 loader = Warm()
 """
 
+WEIGHTS = """
+def weights(values):
+    while True:
+        LOOP
+stream = weights([1 + number / 100 for number in range(37)])
+"""
+
+LAZY = """
+import fault
+lazy import colorsys, nowhere
+lazy from fractions import Fraction
+lazy from textwrap import nothing
+lazy from wave import open as open_wave
+def unused():
+    return nowhere, nothing
+"""
+
 EXACT = {
+    "lazy imports, of which the loop uses some once": script(
+        after="if step == 15: colorsys.rgb_to_hls(0, 0, 0), Fraction(1), open_wave"
+    ).replace("import fault", LAZY),
+    "a generator that loops over the iterator of a list": script(
+        set_up=WEIGHTS.replace("LOOP", "for value in iter(values): yield value"), before="x = x * next(stream)"
+    ),
     "one pass that spans the epochs": script(set_up=ENDLESS, header="number, x in enumerate(tqdm(loader))"),
     "one pass that spans the epochs, with workers and without a counter": script(
         set_up=ENDLESS.replace("Shuffles())", "Shuffles(), num_workers=1)")
@@ -388,6 +411,10 @@ AT_ONCE = {
             after="budget.left -= 1",
         ),
         "changes left",
+    ),
+    "a generator that loops over a list": (
+        script(set_up=WEIGHTS.replace("LOOP", "for value in values: yield value"), before="x = x * next(stream)"),
+        "main.stream is a generator that loops over a list",
     ),
     "a random header": (script(header="rows in torch.randperm(40).split(4)", before="x = data.rows[rows]"), "randperm"),
     "a cycle": (script(set_up="other = itertools.cycle(loader)", before="x = x + next(other)"), "main.other is a"),

@@ -24,7 +24,7 @@ def launch(python, folder):
     return console
 
 
-@pytest.mark.parametrize("version", ["3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14"])
 def test_a_killed_loop_resumes_exactly(tmp_path, version):
     python = conda_python(f"python-{version}", [f"python={version}", "pytorch=*=cpu_*", "numpy"])
     run([python, ROOT / "tests/capture/script/test_frames.py"], tmp_path / "frames.out", environment(tmp_path, ""))

@@ -7,6 +7,7 @@ roots are *scopes*: the variables of one frame, module or class. A RefusalError 
 import importlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NoReturn
 
 from zrun.capture.refusal import RefusalError, refuse_value
@@ -19,9 +20,10 @@ from zrun.capture.script.frames import Scope
 from zrun.capture.script.passes import Passes
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.comparison import GraphComparison
-from zrun.capture.variables.graph import Graph
+from zrun.capture.variables.graph import Graph, is_left
 from zrun.capture.variables.restoring.restorer import GraphRestorer
 from zrun.capture.variables.views.viewer import Viewer
+from zrun.core import lazy_imports
 from zrun.state.attributes.attribute_values import find_class
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.components import rng
@@ -96,8 +98,22 @@ class LoadedState:
         restorer = GraphRestorer(
             self, Viewer(self._script_code, names_by_id(named_components)), named_components, final=moves_iterators
         )
-        restorer.restore(scopes)
+        restorer.restore([self._with_lazy_imports(scope) for scope in scopes])
         return restorer
+
+    def _with_lazy_imports(self, scope: Scope) -> Scope:
+        """Run those of a scope's lazy imports that the script had used before the save, as in a skipped iteration."""
+        index = self.graph.scopes.get(scope.name)
+        saved = {} if index is None else self.graph.nodes[index].get("members", {})
+        imported = {}
+        for name, value in scope.variables.items():
+            if lazy_imports.is_placeholder(value) and name in saved and not is_left(saved[name]):
+                with suppress(ImportError):
+                    imported[name] = value.resolve()
+        if not imported:
+            return scope
+        scope.assign(imported)
+        return replace(scope, variables={**scope.variables, **imported})
 
     def restore_idle_loaders(self, restorer: GraphRestorer) -> None:
         """Restore the DataLoaders that had no pass under way at the save."""

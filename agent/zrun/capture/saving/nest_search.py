@@ -3,7 +3,6 @@
 A RefusalError says that the script's loop cannot be resumed exactly, so that zrun does not save it.
 """
 
-import sys
 import weakref
 from types import CodeType, FrameType
 from typing import Any, Final
@@ -15,6 +14,7 @@ from zrun.capture.script import finding
 from zrun.capture.script.finding import LoopKey
 from zrun.capture.script.nest import Nest
 from zrun.capture.script.passes import Passes
+from zrun.core.lazy_imports import has_imported_session
 from zrun.state.components import ddp_buckets
 from zrun.state.resume.state_sequence import StateSequence
 from zrun.watch.objects.shards import is_sharded
@@ -22,7 +22,6 @@ from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import StepSource, training_of
 
-_SESSION: Final = "zrun.state.session.session"
 MAX_SEARCHED_STEPS: Final = 100
 
 
@@ -42,7 +41,7 @@ class NestSearch:
 
     def is_plain_loop(self) -> bool:
         """Return whether only the optimizers count the steps, and no Session or framework saves the training."""
-        is_followed_otherwise = self._training.savers or self._training.saves_for_framework or _SESSION in sys.modules
+        is_followed_otherwise = self._training.savers or self._training.saves_for_framework or has_imported_session()
         return self._training.source is StepSource.OPTIMIZERS and not is_followed_otherwise
 
     def before_backward(self, innermost: FrameType) -> None:

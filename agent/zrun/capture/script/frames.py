@@ -18,7 +18,7 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.script import liveness, syntax
 from zrun.watch.script_hooks import RUNNER
 
-PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
+PYTHONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
 """3.10 is missing: there, a trace function that reads a frame's variables keeps their tensors from being freed."""
 _IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, str})
 _METHOD_SUFFIX: Final = "[method]"

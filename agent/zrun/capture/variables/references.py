@@ -18,6 +18,7 @@ from zrun.capture.variables.graph import Node
 from zrun.capture.variables.history import History
 from zrun.capture.variables.views.view import Kind, View
 from zrun.capture.variables.watched import WatchedValues
+from zrun.core import lazy_imports
 from zrun.state.attributes.clocks import offset_s
 from zrun.state.audit.exemptions import Exemptions, declared_transient
 
@@ -116,11 +117,11 @@ class NodeLinker:
         path = graph.child_path(node, name, is_member=owner is not None)
         kind = type(value)
 
-        # Transient values and the flags of signal handlers are not saved. Their marker, LEFT, has a restore leave the
-        # restarted script's own value in place.
+        # Transient values, the flags of signal handlers and unused lazy imports are not saved. Their marker, LEFT, has
+        # a restore leave the restarted script's own value in place.
         is_declared = owner is not None and hasattr(type(owner), "zrun_transient") and name in declared_transient(owner)
         is_flag = kind is bool and name in self._signal_flags
-        if is_declared or is_flag or self._exemptions.covers(path, type(owner)):
+        if is_declared or is_flag or lazy_imports.is_placeholder(value) or self._exemptions.covers(path, type(owner)):
             return graph.LEFT
 
         # A value such as `start = time.time()` is saved as its distance from the clock's present reading.

@@ -136,7 +136,10 @@ class Pairing:
             return
         # A generator's content is the position of its `yield`. The live one may not have got that far yet.
         if view.kind is Kind.GENERATOR and self._final and view.content != node["content"]:
-            view = self._advance(value, node)
+            try:
+                view = self._advance(value, node)
+            except UnseenError:
+                return
 
         self.pairs[index] = Pair(value, view)
         self._paired_ids.add(id(value))

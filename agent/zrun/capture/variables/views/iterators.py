@@ -12,6 +12,8 @@ import gc
 import io
 import itertools
 import operator
+import sys
+from collections import Counter
 from typing import Any, Final
 
 from zrun.capture.script import frames, passes
@@ -21,6 +23,8 @@ from zrun.capture.variables.views.view import ENDED, Kind, UnseenError, View
 SEQUENCE_ITERATORS: Final[tuple[type, ...]] = (type(iter([])), type(iter(())))
 RANGE_ITERATOR: Final = type(iter(range(0)))
 FINITE_ITERATORS: Final = (*SEQUENCE_ITERATORS, RANGE_ITERATOR)
+_LOOPED_BY_INDEX: Final = (list, tuple, str, bytes) if sys.version_info >= (3, 15) else ()
+"""For these exact types, `for` and `yield from` make no iterator. They keep an index that Python code cannot read."""
 
 
 def view_generator(value: Any) -> View:
@@ -30,6 +34,11 @@ def view_generator(value: Any) -> View:
         return View(Kind.ITERATOR, ENDED)
     if value.gi_running:
         raise UnseenError("a generator that is running")
+    if (kind := _looped_by_index(value)) is not None:
+        raise UnseenError(
+            f"a generator that loops over a {kind.__name__}, in which Python hides its position; "
+            f"put iter() around that {kind.__name__}"
+        )
 
     # Of a progress bar's generator, keep only the bar itself, and not locals such as the time of the last refresh.
     if frames.module_of(frame).partition(".")[0] in {"tqdm", "rich"}:
@@ -45,6 +54,20 @@ def view_generator(value: Any) -> View:
     ]
     # A generator's position is `f_lasti`, the instruction at which it is suspended.
     return View(Kind.GENERATOR, value.__qualname__, frame.f_lasti, items=loop_iterators, members=variables)
+
+
+def _looped_by_index(generator: Any) -> type | None:
+    """Return the type of a sequence in which a suspended generator stands without an iterator."""
+    if not _LOOPED_BY_INDEX or not generator.gi_suspended:
+        return None
+    # Such a sequence is on the generator's stack. The garbage collector lists that together with the generator's names
+    # and its variables, except that it has a cell in the place of each variable that is shared with another function.
+    code = generator.gi_code
+    cells = {*code.co_cellvars, *code.co_freevars}
+    variables = [variable for name, variable in generator.gi_frame.f_locals.items() if name not in cells]
+    referents = gc.get_referents(generator)
+    on_stack = Counter(map(id, referents)) - Counter(map(id, (generator.__name__, generator.__qualname__, *variables)))
+    return next((type(value) for value in referents if type(value) in _LOOPED_BY_INDEX and id(value) in on_stack), None)
 
 
 def view_pass(value: Any) -> View:
