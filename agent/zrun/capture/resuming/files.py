@@ -57,6 +57,8 @@ class PrologueFiles:
             return  # another thread, such as an uploader, is not repeating the prologue
         if event.operation is Operation.LOG_OPENED:
             self._mute(event.buffer)
+        if event.operation is Operation.WRITE and event.path.is_dir():
+            return  # `tempfile.TemporaryFile` opens its folder, and so does tqdm's lock under forkserver
         for path, kind in event.changes():
             self._before_change(path, kind)
 
