@@ -86,20 +86,20 @@ function pinsOf(incidents, scale) {
 
 const measuring = document.createElement("canvas").getContext("2d");
 
-/** Truncates a pin's label to `maxWidth` pixels. */
+/** Truncates a pin's label to `maxWidth` pixels. It keeps whole words, so that voice control finds them in the link's name. */
 function truncate(text, maxWidth) {
   measuring.font = `550 12px ${getComputedStyle(document.body).fontFamily}`;
   if (measuring.measureText(text).width <= maxWidth) return text;
-  let most = Math.min(text.length, Math.ceil(maxWidth / 4));
-  while (most > 0 && measuring.measureText(`${text.slice(0, most)}…`).width > maxWidth) most -= 1;
-  return most > 0 ? `${text.slice(0, most).trimEnd()}…` : "";
+  const words = text.slice(0, Math.ceil(Math.max(0, maxWidth) / 4)).split(" ").slice(0, -1);
+  while (words.length > 0 && measuring.measureText(`${words.join(" ")}…`).width > maxWidth) words.pop();
+  return words.length > 0 ? `${words.join(" ")}…` : "";
 }
 
 function Pin({ pin }) {
   const newest = pin.of.at(-1);
-  const name = pin.of.length > 1 ? `incidents ${pin.of[0].id} to ${newest.id}` : `incident ${newest.id}`;
+  const name = pin.of.length > 1 ? `incidents ${pin.of[0].id} to ${newest.id}, ${pin.of.length}×` : `incident ${newest.id}`;
   return html`<a class=${`pin-mark${newest.suspicion ? " warn" : ""}`} href=${address(now.value.job, "incidents", newest.id)} aria-label=${`${name}: ${describeIncident(newest)[0]}`}>
     <line x1=${pin.x} x2=${pin.x} y1="14" y2=${TOP + BAR + 5} /><rect x=${pin.x - 9} y="1" width="18" height="18" rx="9" />
     <text class="id" x=${pin.x} y="14" text-anchor="middle">${pin.of.length > 1 ? `${pin.of.length}×` : newest.id}</text>
-    ${pin.text && html`<text class="words" x=${pin.x + (pin.flipped ? -14 : 14)} y="14" text-anchor=${pin.flipped ? "end" : "start"}>${pin.text}</text>`}</a>`;
+    ${pin.text && html`<text class="words" x=${pin.x + (pin.flipped ? -14 : 14)} y="14" text-anchor=${pin.flipped ? "end" : "start"}>${` ${pin.text}`}</text>`}</a>`;
 }
