@@ -86,9 +86,9 @@ def test_the_oldest_frameworks_have_every_target_and_resume(tmp_path):
         "tests/integrations/test_trainer_engine.py::test_sharded_models[deepspeed]",
         "tests/state/engines/test_engines.py::test_zero2_and_zero3",
     ]
-    subprocess.run(
-        [python, "-m", "pytest", "-q", "--system", f"--basetemp={tmp_path / 't'}", *tests], cwd=ROOT, check=True
-    )
+    # The newer huggingface_hub behind the old one declares a plugin that the old one lacks.
+    options = ["-q", "--system", "-p", "no:huggingface_hub", f"--basetemp={tmp_path / 't'}"]
+    subprocess.run([python, "-m", "pytest", *options, *tests], cwd=ROOT, check=True)
 
 
 @pytest.mark.long
