@@ -15,6 +15,7 @@ DECIDE_ABOUT_SAVED_WORK = (
     "agent/zrun/agent/job",
     "agent/zrun/agent/node_command.py",
     "agent/zrun/agent/run_storage.py",
+    "agent/zrun/capture",
     "agent/zrun/convert",
     "agent/zrun/integrations",
     "agent/zrun/restart",

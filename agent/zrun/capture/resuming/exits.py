@@ -6,9 +6,11 @@ rank reports the error and exits, without unwinding the script.
 After a *refusal*, the next attempt leaves the resume to the script. After any other error, it tries zrun's state again.
 """
 
+import errno
 import os
 import sys
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NoReturn
 
@@ -17,10 +19,12 @@ from zrun.capture.refusal import RefusalError
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.risks import ResumeRiskError
-from zrun.core.errors import CheckpointError, message_of
+from zrun.core.errors import CheckpointError, UnreadableError, message_of
 from zrun.core.guard import summarize
 from zrun.core.ipc.heartbeat import Flag
+from zrun.core.storage import reads
 from zrun.restart.script_saves import hooks
+from zrun.restart.script_saves.file_events import FileEvent
 from zrun.watch.errors import report
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
@@ -57,6 +61,19 @@ def fail_resume(rank: RankContext, error: BaseException) -> NoReturn:
     traceback.print_exception(error)
     summary = summarize(error) if isinstance(error, Exception) else type(error).__name__
     refuse_resume(rank, RefusalError(f"the way back to the saved iteration has raised {summary}"))
+
+
+def check_or_fail(rank: RankContext, check: Callable[[FileEvent], None], event: FileEvent) -> None:
+    """Check a file operation of the script, and end the attempt if the storage fails twice.
+
+    The tracker would only warn of that error, and let the operation go ahead unchecked.
+    """
+    try:
+        reads.retry(lambda: check(event))
+    except OSError as error:
+        if isinstance(error, (*reads.ABSENT, PermissionError)) or error.errno == errno.ENAMETOOLONG:
+            raise  # the storage works, and gives the script the same answer
+        _exit(rank, UnreadableError(f"{event.name} could not be read: {error}"))
 
 
 def end_before_resume(rank: RankContext, error: BaseException | None, *, has_begun: bool) -> None:

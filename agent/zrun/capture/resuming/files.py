@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from zrun.capture.refusal import RefusalError
+from zrun.capture.resuming import exits
 from zrun.capture.saving.logs import open_files, path_of
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import Kind
 from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
@@ -46,7 +48,7 @@ class PrologueFiles:
                 os.dup2(real_descriptor, buffer.fileno(), inheritable=False)
             os.close(real_descriptor)
         self._muted.clear()
-        if written := sorted(str(path) for path in self._created if path.is_file()):
+        if written := sorted(str(path) for path in self._created if reads.is_file(path)):
             finding = (
                 f"the start of the epoch has run again with later weights, and has written {format_list(written, 3)}"
             )
@@ -57,7 +59,10 @@ class PrologueFiles:
             return  # another thread, such as an uploader, is not repeating the prologue
         if event.operation is Operation.LOG_OPENED:
             self._mute(event.buffer)
-        if event.operation is Operation.WRITE and event.path.is_dir():
+        exits.check_or_fail(self._tracker.rank, self._check, event)
+
+    def _check(self, event: FileEvent) -> None:
+        if event.operation is Operation.WRITE and reads.is_folder(event.path):
             return  # `tempfile.TemporaryFile` opens its folder, and so does tqdm's lock under forkserver
         for path, kind in event.changes():
             self._before_change(path, kind)
@@ -77,7 +82,7 @@ class PrologueFiles:
         if path in self._created or not is_the_scripts(str(path)):
             return
         # An existing file is earlier work, and so is a folder with anything that this prologue has not created.
-        if path.is_file() or (path.is_dir() and any(child not in self._created for child in path.iterdir())):
+        if reads.is_file(path) or not self._created.issuperset(reads.list_folder(path)):
             self._refuse(RefusalError(f"the start of the epoch runs again, and would replace or delete {path}"))
         # Kind.STATE marks a checkpoint. Even under a new name, it would hold the wrong weights.
         if kind is Kind.STATE:

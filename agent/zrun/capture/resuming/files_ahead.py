@@ -13,11 +13,14 @@ This module must not import torch.
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from zrun.capture.refusal import RefusalError
+from zrun.capture.resuming import exits
 from zrun.capture.script import frames
+from zrun.core.storage import reads
 from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import training_of
@@ -75,7 +78,11 @@ class FilesAhead:
     def check(self, event: FileEvent) -> None:
         if all(self._training.step > ahead.step for ahead in self.files.values()):
             self.end()
-        elif event.operation is Operation.READ:
+        else:  # ending the attempt now loses only repeated steps
+            exits.check_or_fail(self._tracker.rank, self._check, event)
+
+    def _check(self, event: FileEvent) -> None:
+        if event.operation is Operation.READ:
             self._before_read(event.path)
         elif event.operation is Operation.LIST and not self._has_warned:
             self._before_listing(event.path)
@@ -90,7 +97,7 @@ class FilesAhead:
         the failure, as when it polls for a file.
         """
         # The change may have been recorded for the file's whole folder.
-        reads_future_content = any(map(self._is_ahead, (path, path.parent))) and path.exists()
+        reads_future_content = any(map(self._is_ahead, (path, path.parent))) and reads.exists(path)
         if reads_future_content and self._refuse is not None and not self._is_exempt(path.name):
             self._refuse(RefusalError(f"the loop reads {path}, which was changed after zrun's state"))
 
@@ -100,7 +107,7 @@ class FilesAhead:
             return
         for path, ahead in self.files.items():
             # A listing shows only names, so it differs for a created or deleted file, but not for a replaced one.
-            if path.parent == folder and ahead.existed != path.exists() and self._is_ahead(path):
+            if path.parent == folder and ahead.existed != reads.exists(path) and self._is_ahead(path):
                 self._has_warned = True
                 change = "deleted" if ahead.existed else "created"
                 finding = f"the loop lists {folder}, where {path.name} was {change} after zrun's state"
@@ -113,15 +120,16 @@ class FilesAhead:
             return None
         failed_path = Path(error.filename).resolve()
         # The failed path may be a folder above the file, as when `mkdir("step-120")` meets `step-120/model.pt`.
-        if not any(path.is_relative_to(failed_path) and self._is_ahead(path) for path in self.files):
-            return None
-        return RefusalError(f"the loop fails at {failed_path}, which was changed after zrun's state")
+        with suppress(OSError):  # the script's error stands, and the next attempt tries the state again
+            if any(path.is_relative_to(failed_path) and self._is_ahead(path) for path in self.files):
+                return RefusalError(f"the loop fails at {failed_path}, which was changed after zrun's state")
+        return None
 
 
 def _version_of(path: Path) -> tuple[int, int] | None:
-    """Return what changes when any rank replaces the file, or None if it does not exist."""
+    """Return what changes when any rank replaces the file, or None if it does not exist. Raises OSError."""
     try:
-        status = path.stat()
-    except OSError:
+        status = reads.find_status(path)
+    except PermissionError:  # the script cannot read it either
         return None
-    return status.st_mtime_ns, status.st_size
+    return None if status is None else (status.st_mtime_ns, status.st_size)

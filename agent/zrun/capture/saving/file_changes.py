@@ -9,6 +9,7 @@ The records go into the ledger. This module must not import torch.
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.restart.script_saves.file_events import is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import training_of
@@ -54,5 +55,12 @@ class ChangeRecorder:
             self._recorded.add(path)
             steps = {"after": self._state_step, "at": self._training.step}
             self._tracker.ledger.append(
-                CHANGED, training=self._training_id, path=str(path), existed=path.exists(), **steps
+                CHANGED, training=self._training_id, path=str(path), existed=_existed(path), **steps
             )
+
+
+def _existed(path: Path) -> bool:
+    try:
+        return reads.exists(path)
+    except OSError:  # raising would lose this record and all later ones, while the answer only decides about a warning
+        return True

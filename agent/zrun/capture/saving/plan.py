@@ -22,6 +22,7 @@ from zrun.capture.refusal import REFUSED, RefusalError
 from zrun.capture.script import syntax
 from zrun.capture.script.nest import Level, Nest
 from zrun.capture.script.own_code import OwnCode
+from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Entry
 from zrun.restart.script_saves.options.trial import OPTION_GIVEN_UP, STATE_GAVE_WAY
 
@@ -147,7 +148,8 @@ def _attempt_with_void_refusal(entries: Sequence[Entry]) -> int | None:
 
 def _find(file: str, line: int, name: str) -> tuple[syntax.SourceFile, ast.stmt]:
     """Find a statement by its name in today's source. `line` only words the RefusalError if it was edited."""
-    source = syntax.source_of(file) if Path(file).exists() else None
+    exists = reads.read_or_fail_attempt(file, lambda: reads.exists(Path(file)))
+    source = syntax.source_of(file) if exists else None
     statement = None if source is None else source.find(name)
     if source is None or statement is None:
         raise RefusalError(f"the statement that was at {syntax.describe_line(file, line)} was edited", lasting=False)

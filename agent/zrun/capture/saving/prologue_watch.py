@@ -3,6 +3,7 @@
 A resume runs the prologue again with later weights, and is refused if that would replace a file.
 """
 
+import os
 import sys
 from pathlib import Path
 
@@ -32,7 +33,7 @@ class PrologueWatch:
         """Warn if the prologue has written a file. Call it after a step, when a temporary file is gone."""
         path = self._written
         self._written = None
-        if path is not None and path.exists():
+        if path is not None and os.path.exists(path):  # noqa: PTH110 - a warning is not worth an error
             self.end()
             finding = f"the start of an epoch has written {path}"
             self._tracker.rank.warn(

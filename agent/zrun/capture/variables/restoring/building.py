@@ -27,6 +27,7 @@ from zrun.capture.variables import atoms
 from zrun.capture.variables.atoms import MISSING
 from zrun.capture.variables.graph import Node
 from zrun.capture.variables.views.view import Kind
+from zrun.core.storage import reads
 from zrun.state.attributes.attribute_values import find_class
 from zrun.state.data import worker_generators
 from zrun.state.data.object_access import set_attribute
@@ -70,7 +71,7 @@ def build(node: Node) -> Any:
         function = atoms.look_up(*shape)
         # The shape is the saved function's name, which may by now be bound to something else.
         return function if callable(function) and atoms.name_of(function) == shape else MISSING
-    if kind == Kind.LOG and Path(node["content"]).exists():
+    if kind == Kind.LOG and reads.exists(Path(node["content"])):
         # The script had this file open for writing. The content is its path, and the shape the rest of its mode ("b").
         return open(node["content"], f"a{shape}")  # noqa: PTH123 - the script closes it
     if kind == Kind.CLOSED:  # a closed file, for which any other closed file will do

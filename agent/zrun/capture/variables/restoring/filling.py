@@ -11,6 +11,7 @@ A *node* is the dict that describes the saved object, and a View describes the l
 MISSING stands for a value that does not exist or cannot be made.
 """
 
+import errno
 import os
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection
@@ -26,6 +27,7 @@ from zrun.capture.variables.restoring import building
 from zrun.capture.variables.restoring.overrides import Overrides
 from zrun.capture.variables.views.torch_values import MODULE_DEFAULTS
 from zrun.capture.variables.views.view import Kind, View
+from zrun.core.storage import reads
 from zrun.state.attributes import clocks
 
 
@@ -165,4 +167,11 @@ def are_same(live: Collection[Any], saved: Collection[Any]) -> bool:
 def _is_stale_file_path(saved: Any, current: Any) -> bool:
     """Whether both are paths, and only the new one exists, as with a temporary folder on another machine."""
     are_paths = type(saved) is type(current) and isinstance(saved, (str, Path)) and "/" in str(saved)
-    return are_paths and os.path.exists(current) and not os.path.exists(saved)  # noqa: PTH110 - these never raise
+    if not are_paths or not os.path.exists(current):  # noqa: PTH110 - after an error, the saved value is restored
+        return False
+    try:
+        return not reads.exists(Path(saved))
+    except OSError as error:
+        if isinstance(error, PermissionError) or error.errno == errno.ENAMETOOLONG:
+            return True
+        raise

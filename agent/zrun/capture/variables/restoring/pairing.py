@@ -24,6 +24,7 @@ from zrun.capture.variables.graph import Graph, Node
 from zrun.capture.variables.views.iterators import FINITE_ITERATORS
 from zrun.capture.variables.views.view import ENDED, Kind, UnseenError, View
 from zrun.capture.variables.views.viewer import Viewer
+from zrun.core.storage import reads
 
 _MAX_ADVANCE: Final = 1000
 """How often a generator is resumed to bring it to the `yield` at which it was saved."""
@@ -171,7 +172,7 @@ class Pairing:
         if view.kind is Kind.LOG:
             # The content is the path of a file that is open for writing. If the script has now opened another one, the
             # node stays unpaired, so that the restore reopens the saved path. That needs the file to exist.
-            return view.content == node["content"] or not Path(node["content"]).exists()
+            return view.content == node["content"] or not reads.exists(Path(node["content"]))
         return view.kind is not Kind.TEXT  # a string cannot be changed in place
 
     def _advance(self, generator: Any, node: Node) -> View:
