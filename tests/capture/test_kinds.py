@@ -71,7 +71,7 @@ EXACT = {
     ),
     "one pass that spans the epochs": script(set_up=ENDLESS, header="number, x in enumerate(tqdm(loader))"),
     "one pass that spans the epochs, with workers and without a counter": script(
-        set_up=ENDLESS.replace("Shuffles())", "Shuffles(), num_workers=1)")
+        set_up=ENDLESS.replace("Shuffles())", "Shuffles(), num_workers=1, multiprocessing_context='fork')")
     ),
     "an iterator of which each epoch takes a part": script(
         set_up="batches = iter(DataLoader(data, 1, shuffle=True))", header="_, x in zip(range(10), batches)"
@@ -290,8 +290,8 @@ EXACT = {
     ),
     "persistent workers": script(
         set_up="""
-        loader = DataLoader(data, 4, shuffle=True, num_workers=1, persistent_workers=True)
-        validation = DataLoader(data, 20, num_workers=1, persistent_workers=True)
+        loader = DataLoader(data, 4, shuffle=True, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+        validation = DataLoader(data, 20, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
         total = 0
         """,
         epilogue="total += sum(x.sum() for x in validation)",
@@ -478,7 +478,10 @@ AT_ONCE = {
         "changes the sampler of Rows",
     ),
     "a data set that changes beside its workers": (
-        script(set_up="loader = DataLoader(data, 4, num_workers=1)", after="data.scale = 1 + step / 100"),
+        script(
+            set_up="loader = DataLoader(data, 4, num_workers=1, multiprocessing_context='fork')",
+            after="data.scale = 1 + step / 100",
+        ),
         "changes Rows.scale during an epoch",
     ),
     "a mapped file that the loop fills": (

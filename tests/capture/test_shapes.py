@@ -64,7 +64,7 @@ def main():
     WRAP
     data = Noisy()
     sampler = DistributedSampler(data)
-    loader = DataLoader(data, 12 // size, sampler=sampler, num_workers=WORKERS)
+    loader = DataLoader(data, 12 // size, sampler=sampler, WORKERS)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, total_steps=40)
     scaler = torch.amp.GradScaler("cpu", growth_interval=7, enabled=size != 2)
@@ -77,7 +77,8 @@ def main():
     torch.save([local, means, scaler.get_scale()], f"result{{rank}}.pt")
     dist.destroy_process_group()
 
-main()
+if __name__ == "__main__":
+    main()
 """
 DDP = "model = nn.parallel.DistributedDataParallel(model)"
 FULLY_SHARD = """from torch.distributed.fsdp import fully_shard
@@ -145,8 +146,13 @@ main()
 """
 
 
-def epochs(wrap="pass", workers=0):
-    return EPOCHS.replace("WRAP", wrap).replace("WORKERS", str(workers))
+NO_WORKERS = "num_workers=0"
+WORKERS = "num_workers=2"
+FORKED_WORKERS = "num_workers=2, multiprocessing_context='fork'"
+
+
+def epochs(wrap="pass", workers=NO_WORKERS):
+    return EPOCHS.replace("WRAP", wrap).replace("WORKERS", workers)
 
 
 MODULES = {"engine.py": ENGINE, "meters.py": METERS}
@@ -155,12 +161,13 @@ MODULES = {"engine.py": ENGINE, "meters.py": METERS}
 @pytest.mark.parametrize(
     ("ranks", "wrap", "workers"),
     [
-        pytest.param(1, "pass", 2, id="workers", marks=pytest.mark.long),
-        pytest.param(2, FULLY_SHARD, 0, id="fsdp2", marks=pytest.mark.long),
+        pytest.param(1, "pass", WORKERS, id="workers", marks=pytest.mark.long),
+        pytest.param(1, "pass", FORKED_WORKERS, id="forked workers", marks=pytest.mark.long),
+        pytest.param(2, FULLY_SHARD, NO_WORKERS, id="fsdp2", marks=pytest.mark.long),
         pytest.param(
             3,
             "model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1e-4)",
-            0,
+            NO_WORKERS,
             id="ddp",
             marks=pytest.mark.long,
         ),
@@ -172,7 +179,11 @@ def test_an_epoch_function_in_another_module(make_loop, ranks, wrap, workers):
 
 @pytest.mark.parametrize(
     ("ranks", "wrap", "workers"),
-    [pytest.param(1, "pass", 2, id="workers"), pytest.param(2, FULLY_SHARD, 0, id="fsdp2", marks=pytest.mark.long)],
+    [
+        pytest.param(1, "pass", WORKERS, id="workers"),
+        pytest.param(1, "pass", FORKED_WORKERS, id="forked workers", marks=pytest.mark.long),
+        pytest.param(2, FULLY_SHARD, NO_WORKERS, id="fsdp2", marks=pytest.mark.long),
+    ],
 )
 def test_the_first_step_after_a_resume_has_its_earlier_batch_id(make_loop, ranks, wrap, workers):
     job = make_loop(epochs(wrap, workers), MODULES, ranks=ranks)
