@@ -1,7 +1,6 @@
 """A loop that an earlier version has captured is resumed. Run this module to record a new format."""
 
 import shutil
-import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -20,9 +19,8 @@ def make_job(folder):
     return Job(folder, {"train.py": (GOLDEN / "train.txt").read_text()})
 
 
-@pytest.mark.long
-def test_the_loop_continues_and_its_older_step_records_count_as_not_checked(tmp_path):
-    job = make_job(tmp_path)
+def resume(folder):
+    job = make_job(folder)
     with tarfile.open(ARCHIVE) as archive:
         archive.extractall(job.work)
     ledger = job.work / LEDGER
@@ -33,12 +31,23 @@ def test_the_loop_continues_and_its_older_step_records_count_as_not_checked(tmp_
     finally:
         job.end()
     assert attempt.code == 0, attempt.story()
-    if sys.version_info[:2] == (3, 11):
-        assert attempt.resumed_at == SAVED, attempt.story()
-        assert attempt.risks == []
-        assert "repeated step" not in attempt.err()
-    else:
-        assert any("saved by Python 3.11" in risk for risk in attempt.risks)
+    return attempt
+
+
+@pytest.mark.long
+@pytest.mark.older_python
+def test_the_loop_continues_and_its_older_step_records_count_as_not_checked(tmp_path):
+    attempt = resume(tmp_path)
+    assert attempt.resumed_at == SAVED, attempt.story()
+    assert attempt.risks == []
+    assert "repeated step" not in attempt.err()
+
+
+@pytest.mark.long
+def test_another_python_starts_over_and_says_why(tmp_path):
+    attempt = resume(tmp_path)
+    assert attempt.resumed_at == 0, attempt.story()
+    assert any("saved by Python 3.11" in risk for risk in attempt.risks)
 
 
 if __name__ == "__main__":

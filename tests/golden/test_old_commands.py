@@ -1,30 +1,36 @@
 """A command that an earlier release preempted resumes unasked, and ends with the weights of the bare command."""
 
 import json
+import tarfile
 from pathlib import Path
 
 import pytest
 from tests.golden import commands
 from tests.golden.scripts.unedited import PREEMPTED_AT
+from tests.support import older_python
 from tests.support.golden.releases import ROUNDING
 
 HERE = Path(__file__).parent
-IN_CI = {"0.4.0": {"loop"}}
+IN_CI = {HERE / "0.4.0/command-loop.tar.xz"}
 pytestmark = [pytest.mark.system("root", "unshare"), pytest.mark.cold, pytest.mark.extended]
 
 
+def archives_of(name):
+    return sorted(HERE.glob(f"*/command-{name}.tar.xz"))
+
+
+def case(archive, *marks):
+    return pytest.param(
+        archive, id=archive.parent.name, marks=marks if archive in IN_CI else [*marks, pytest.mark.long]
+    )
+
+
 def each_archive(name):
-    cases = [
-        pytest.param(
-            path, id=path.parent.name, marks=() if name in IN_CI.get(path.parent.name, ()) else pytest.mark.long
-        )
-        for path in sorted(HERE.glob(f"*/command-{name}.tar.xz"))
-    ]
-    return pytest.mark.parametrize("archive", cases)
+    return pytest.mark.parametrize("archive", [case(path) for path in archives_of(name)])
 
 
 def resume(name, archive, top):
-    """Check what holds for every command, and return the preempted run's two attempts."""
+    """Check what holds for every command, and return the preempted run's two attempts, and the console."""
     commands.unpack(archive, top)
     folder = top / commands.WORK
     before = {run.name for run in folder.glob("runs/*")}
@@ -35,23 +41,44 @@ def resume(name, archive, top):
     assert weights == pytest.approx(json.loads((folder / "expected.json").read_text()), abs=ROUNDING)
     assert "was preempted; resuming it" in done.stderr
     verdicts = [json.loads(path.read_text()) for path in folder.glob("runs/*/verdict.json")]
-    return max((verdict["attempts"] for verdict in verdicts), key=len)
+    return *max((verdict["attempts"] for verdict in verdicts), key=len), done.stderr
 
 
-@each_archive("loop")
+def python_that_saved(archive):
+    with tarfile.open(archive) as tar:
+        ledger = next(member for member in tar if member.name.endswith("/saved-work.jsonl"))
+        entries = (json.loads(line) for line in tar.extractfile(ledger) if line.strip())
+        return next(entry["plan"]["python"] for entry in entries if "plan" in entry)
+
+
+LOOPS = {path: python_that_saved(path) for path in archives_of("loop")}
+"""Only the minor version of Python that has saved a loop resumes it."""
+OLDER_LOOPS = [path for path, python in LOOPS.items() if python == older_python.VERSION]
+
+
+@pytest.mark.parametrize(
+    "archive", [case(path, pytest.mark.older_python) if path in OLDER_LOOPS else case(path) for path in LOOPS]
+)
 def test_a_captured_loop_resumes(archive, tmp_path):
-    first, second = resume("loop", archive, tmp_path)
+    first, second, _ = resume("loop", archive, tmp_path)
     assert PREEMPTED_AT <= second["resumed_from"]["step"] <= first["completed_step"]
+
+
+@pytest.mark.parametrize("archive", [case(path) for path in OLDER_LOOPS])
+def test_a_captured_loop_starts_over_on_another_python_and_says_why(archive, tmp_path):
+    _, second, console = resume("loop", archive, tmp_path)
+    assert second["resumed_from"] is None
+    assert f"zrun does not resume this loop: it was saved by Python {LOOPS[archive]}" in " ".join(console.split())
 
 
 @each_archive("stages")
 def test_a_shell_script_passes_over_its_first_launch_and_resumes_its_second(archive, tmp_path):
-    first, second = resume("stages", archive, tmp_path)
+    first, second, _ = resume("stages", archive, tmp_path)
     assert (tmp_path / commands.WORK / "prepared.txt").read_text() == "prepared\n"
     assert second["resumed_from"]["step"] == first["completed_step"] >= PREEMPTED_AT
 
 
 @each_archive("tool")
 def test_a_python_tool_resumes_its_launch(archive, tmp_path):
-    first, second = resume("tool", archive, tmp_path)
+    first, second, _ = resume("tool", archive, tmp_path)
     assert second["resumed_from"]["step"] == first["completed_step"] >= PREEMPTED_AT

@@ -15,7 +15,7 @@ _variables = {}
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", f"older_python: its packages need Python {older_python.VERSION}")
+    config.addinivalue_line("markers", f"older_python: its packages or stored files need Python {older_python.VERSION}")
     _variables.update({name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")})
 
 
