@@ -58,9 +58,9 @@ def _list_own_folders() -> tuple[str, ...]:
 
 def is_user_package(name: str) -> bool:
     """Whether a top-level name is the user's. It may also be a folder without `__init__.py`."""
-    # Such a folder is a namespace package: it has no `__file__`, and its `__path__` is of a private class of importlib.
+    # Such a folder is a namespace package: it has no `__file__`, and its `__path__` is of a class of importlib.
     folders = _attributes(name).get("__path__") if file_of(name) is None else None
-    if type(folders).__name__ != "_NamespacePath":
+    if type(folders).__name__ not in {"NamespacePath", "_NamespacePath"}:  # private before Python 3.15
         return is_user_module(name)
     return name != "zrun" and not any(_is_installed(folder, name) for folder in folders or ())
 
