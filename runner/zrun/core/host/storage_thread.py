@@ -3,6 +3,7 @@
 import contextvars
 import errno
 import queue
+import signal
 import sys
 import threading
 import time
@@ -44,7 +45,12 @@ class StorageThread:
         self._newest: Future[Any] | None = None
         """The future of the call that was queued last. Once it is done, all are."""
         if not sys.is_finalizing():  # Python 3.11 would wait for the thread's start for good
-            threading.Thread(target=self._run, name="storage", daemon=True).start()
+            # The thread inherits the block. A signal that it took would not wake the main thread for its handler.
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            try:
+                threading.Thread(target=self._run, name="storage", daemon=True).start()
+            finally:
+                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     @property
     def stalled_s(self) -> float:
