@@ -156,10 +156,14 @@ def framework_modules(argv, cwd):
 
 def preload(modules):
     gc.disable()
+    # torch._dynamo would import Triton, whose bindings report frozen objects as leaks at each rank's exit.
+    has_triton = sys.modules.setdefault("triton", None) is not None
     try:
         for name in modules:
             importlib.import_module(name)
     finally:
+        if not has_triton:
+            del sys.modules["triton"]
         gc.freeze()  # a collection would write to every page, and so copy it
         gc.enable()
 

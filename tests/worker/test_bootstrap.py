@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -232,7 +233,8 @@ def test_a_forked_child_is_not_warned_of_what_zrun_has_open(bare: Stage) -> None
         "if pid := os.fork():\n    os.waitpid(pid, 0)\nelse:\n    os._exit(0)\n"
     )
     assert bare.run("train.py") == 0
-    assert bare.err() == ""
+    # The manual lists this warning, which zrun's threads cause in the parent.
+    assert re.fullmatch(r".*train.py:3: DeprecationWarning: .* is multi-threaded, .*\n.*os.fork\(\):\n", bare.err())
 
 
 def test_a_message_can_end_a_progress_bar_although_the_script_has_replaced_stderr(bare: Stage) -> None:

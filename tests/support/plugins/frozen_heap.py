@@ -40,3 +40,7 @@ def pytest_runtest_protocol(item, nextitem):
     if nextitem is not None and nextitem.path != item.path and len(gc.get_objects()) > _MANY_OBJECTS:
         _freeze()
     return result
+
+
+def pytest_unconfigure():
+    gc.unfreeze()  # Triton's bindings would report its frozen objects as leaks

@@ -8,6 +8,7 @@ import os
 import socket
 import ssl
 import subprocess
+import urllib.error
 import urllib.request
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -30,8 +31,12 @@ AMPLE_S = 120
 
 
 def with_urllib(url, timeout_s=AMPLE_S):
-    with urllib.request.urlopen(url, timeout=timeout_s) as response:
-        response.read()
+    try:
+        with urllib.request.urlopen(url, timeout=timeout_s) as response:
+            response.read()
+    except urllib.error.HTTPError as error:
+        error.close()  # it holds the response
+        raise
 
 
 def with_requests(url, timeout_s=AMPLE_S):

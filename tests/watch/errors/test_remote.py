@@ -90,7 +90,9 @@ def in_a_pool(script: str) -> None:
 
 def in_a_spawned_process(script: str) -> None:
     """What mp.spawn raises."""
-    trace = "".join(traceback.format_exception(raised(lambda: runpy.run_path(script))))
+    trace = "".join(
+        traceback.format_exception(raised(lambda: exec(compile(Path(script).read_text(), script, "exec"), {})))
+    )
     raise ProcessRaisedException(f"\n\n-- Process 1 terminated with the following error:\n{trace}", 1, 77)
 
 

@@ -2,6 +2,7 @@
 
 import bz2
 import gzip
+import lzma
 import signal
 import zipfile
 from pathlib import Path
@@ -82,12 +83,13 @@ LOOPS = {
 
 @pytest.mark.parametrize("loop", LOOPS)
 def test_zruns_instrumentation_keeps_none_of_the_scripts_objects_alive(stage: Stage, loop: str) -> None:
-    packed = "import gzip\npacked = gzip.open('text.gz', 'wb')\npacked.write(b'hello')\n"
+    # Not gzip, whose finalizer fails at Python's exit, also without zrun.
+    packed = "import lzma\npacked = lzma.open('text.xz', 'wb')\npacked.write(b'hello')\n"
     stage.script(FINALIZED + packed + TRAINS + LOOPS[loop])
     assert stage.run("train.py") == 0, stage.story()
     assert (stage.folder / "footer").read_text() == "done"
     assert "Exception ignored" not in stage.err()
-    assert gzip.decompress((stage.folder / "text.gz").read_bytes()) == b"hello"
+    assert lzma.decompress((stage.folder / "text.xz").read_bytes()) == b"hello"
 
 
 def test_files_left_open_are_flushed_before_the_error_report_of_a_script_that_raises(bare: Stage) -> None:

@@ -33,7 +33,7 @@ def note_pid():
 
 class Finder:
     def find_spec(self, name, *_):
-        if name == "torch._C" and not hasattr(sys.modules["torch"], "__all__"):  # the package is empty
+        if name == "torch._C" and not hasattr(sys.modules["torch"], "os"):  # the package is empty
             {trouble}
         if name == "torch.nn":
             open("imported-all", "w").close()

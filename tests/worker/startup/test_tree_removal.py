@@ -40,8 +40,9 @@ def test_the_tree_is_gone_and_nothing_stays_beside_it(runs, path):
 
 def test_other_errors_still_reach_the_script(runs):
     Path("link").symlink_to("runs")
-    with pytest.raises(OSError, match="symbolic link"):
+    with pytest.raises(OSError, match="link") as error:
         shutil.rmtree("link")
+    assert error.value.args == ("Cannot call rmtree on a symbolic link",)
     with pytest.raises(FileNotFoundError):
         shutil.rmtree("absent")
     assert (runs / "job").is_dir()
