@@ -1,13 +1,13 @@
 """A command that an earlier release preempted resumes unasked, and ends with the weights of the bare command."""
 
 import json
-import tarfile
 from pathlib import Path
 
 import pytest
 from tests.golden import commands
 from tests.golden.scripts.unedited import PREEMPTED_AT
 from tests.support import older_python
+from tests.support.golden.loops import is_of_older_python
 from tests.support.golden.releases import ROUNDING
 
 HERE = Path(__file__).parent
@@ -44,16 +44,8 @@ def resume(name, archive, top):
     return *max((verdict["attempts"] for verdict in verdicts), key=len), done.stderr
 
 
-def python_that_saved(archive):
-    with tarfile.open(archive) as tar:
-        ledger = next(member for member in tar if member.name.endswith("/saved-work.jsonl"))
-        entries = (json.loads(line) for line in tar.extractfile(ledger) if line.strip())
-        return next(entry["plan"]["python"] for entry in entries if "plan" in entry)
-
-
-LOOPS = {path: python_that_saved(path) for path in archives_of("loop")}
-"""Only the minor version of Python that has saved a loop resumes it."""
-OLDER_LOOPS = [path for path, python in LOOPS.items() if python == older_python.VERSION]
+LOOPS = archives_of("loop")
+OLDER_LOOPS = [path for path in LOOPS if is_of_older_python(path)]
 
 
 @pytest.mark.parametrize(
@@ -68,7 +60,7 @@ def test_a_captured_loop_resumes(archive, tmp_path):
 def test_a_captured_loop_starts_over_on_another_python_and_says_why(archive, tmp_path):
     _, second, console = resume("loop", archive, tmp_path)
     assert second["resumed_from"] is None
-    assert f"zrun does not resume this loop: it was saved by Python {LOOPS[archive]}" in " ".join(console.split())
+    assert f"zrun does not resume this loop: it was saved by Python {older_python.VERSION}" in " ".join(console.split())
 
 
 @each_archive("stages")

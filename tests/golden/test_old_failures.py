@@ -10,6 +10,7 @@ from tests.e2e.conftest import make_job  # noqa: F401 - a fixture
 from tests.golden import formats, runs
 from tests.support.golden.coordinators import started_coordinator
 from tests.support.golden.failures import first, ledger, run
+from tests.support.golden.loops import is_of_older_python
 from tests.support.golden.releases import ROUNDING, version_of, without_new_fields
 
 from zrun.capture.saving import plan
@@ -56,7 +57,9 @@ def each_archive(name="*", *, starts_job=False):
     cases = []
     for archive in sorted(HERE.glob(f"*/failed-{name}.tar.xz")):
         key = (archive.parent.name, name_of(archive))
-        marks = pytest.mark.long if starts_job and key not in IN_CI else ()
+        marks = [pytest.mark.long] if starts_job and key not in IN_CI else []
+        if starts_job and name_of(archive) == "captured" and is_of_older_python(archive):
+            marks.append(pytest.mark.older_python)
         cases.append(pytest.param(archive, id="-".join(key), marks=marks))
     assert cases
     return pytest.mark.parametrize("archive", cases)
