@@ -74,9 +74,9 @@ def make(what: str, folder: Path, kept: list[Any]) -> None:
         case "stdout":
             subprocess.Popen(["sleep", "303"])
         case "segment":
-            kept.append(
-                shared_memory.SharedMemory(f"{folder.name}-{folder.parent.name}-{rank}", create=True, size=4096)
-            )
+            # Untracked, because Python's resource tracker would race with zrun to remove it.
+            name = f"{folder.name}-{folder.parent.name}-{rank}"
+            kept.append(shared_memory.SharedMemory(name, create=True, size=4096, track=False))
         case "lock":
             held_by_child(folder / f"dataset-{rank}.lock")
         case "":
