@@ -58,7 +58,7 @@ def check_machine() -> None:
 def make_venv(*, system_torch: bool) -> None:
     if (VENV / "bin" / "python").exists() and (VENV / "pyvenv.cfg").exists():
         return
-    say(f"first use: making {VENV}, which takes about 1.1 GB (more with a CUDA build of torch)")
+    say(f"first use: making {VENV}, which takes about 6 GB (1 GB with a CPU build of torch)")
     command = [sys.executable, "-m", "venv", *(["--system-site-packages"] if system_torch else []), str(VENV)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -158,7 +158,7 @@ def install(extras: str, *, compile_now: bool) -> None:
         pinned = next(line for line in CONSTRAINTS.read_text().splitlines() if line.startswith("torch=="))
         announce_torch(pinned)
     began = time.monotonic()
-    say("installing" + (f" with the packages for {extras}" if extras else "") + ", about a minute ...")
+    say("installing" + (f" with the packages for {extras}" if extras else "") + ", a few minutes ...")
     target = f"{ROOT}[{extras}]" if extras else str(ROOT)
     options = index_options() + ([] if compile_now else ["--no-compile"])
     done = pip("install", "--quiet", "-c", str(constraints(system_torch)), *options, "-e", target)
