@@ -57,13 +57,18 @@ def step(batch):
     return repr(batch), torch.rand(()).item()
 
 
-def undisturbed(make, epochs=2, limit=None):
+def undisturbed(make, epochs=2, limit=None, set_epoch=None):
     seed(0)
     loader = make()
-    return [step(batch) for _ in range(epochs) for batch in islice(prefetched(loader), limit)]
+    steps = []
+    for epoch in range(epochs):
+        if set_epoch is not None:
+            set_epoch(loader, epoch)
+        steps += map(step, islice(prefetched(loader), limit))
+    return steps
 
 
-def attempt(make, saved=None, stop=None, epochs=2, limit=None, gather=None, iterate=prefetched):
+def attempt(make, saved=None, stop=None, epochs=2, limit=None, gather=None, iterate=prefetched, set_epoch=None):
     """Train until `stop`, which is an epoch and a batch. Return the steps, and the state there."""
     seed(0 if saved is None else 99)
     loads.value = 0
@@ -81,6 +86,8 @@ def attempt(make, saved=None, stop=None, epochs=2, limit=None, gather=None, iter
     for epoch in range(0 if saved is None else saved["epoch"], epochs):
         if stop == (epoch, 0):
             return steps, state()
+        if set_epoch is not None:
+            set_epoch(loader, epoch)
         reader.begin_epoch()
         batches = iterate(loader)
         if saved is not None and saved["epoch"] == epoch and saved["reader"]["batches"]:

@@ -10,7 +10,7 @@ from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.state.loaders import dispatch
 from zrun.state.loaders.process_source import InProcess
-from zrun.state.loaders.progress import RereadTimer
+from zrun.state.loaders.progress import RereadTimer, rereading
 from zrun.state.loaders.source_choice import choose_source
 from zrun.state.loaders.sources import Source
 from zrun.state.loaders.worker_pools import get_follower
@@ -224,9 +224,20 @@ class LoaderCursor:
             self.source.undo()
 
     def load_unchecked(self, state: Any, position: int) -> None:
-        """Start a pass from the loader's own state, as a release up to 0.5.0 has saved it."""
+        """Start a pass from the loader's own state, as a release up to 0.5.0 has saved it.
+
+        If that state is of another epoch, read up to the position instead.
+        """
         self.source = InProcess(self.base_loader, self.base_loader)
-        self.open_at(Mark(position, [{"state": packing.pack(state), "generators": packing.pack({}), "changed": []}]))
+        mark = Mark(position, [{"state": packing.pack(state), "generators": packing.pack({}), "changed": []}])
+        self.open_at(mark)
+        if self.source.has_left_epoch(mark):
+            self.undo_seek()
+            batches = _Batches(self, self._begin_track(None), iter(self.base_loader))
+            with rereading():
+                for _ in range(position):
+                    next(batches, None)
+            self._opened = batches
 
 
 def _digest_of(batch: Any, iterator: Iterator[Any]) -> int | None:

@@ -17,6 +17,7 @@ from zrun.state.loaders import dispatch
 from zrun.state.loaders.loader_cursor import LoaderCursor
 from zrun.state.loaders.outcome import Quality, SeekOutcome
 from zrun.state.loaders.progress import RereadProgress, rereading
+from zrun.state.marks.stream_epochs import is_hub_stream
 from zrun.state.marks.track import Mark
 from zrun.watch.objects.digests import host_digest
 from zrun.watch.pytorch.received_batches import ReceivedBatches
@@ -44,6 +45,9 @@ def seek(cursor: LoaderCursor, saved: Mapping[str, Any], unread: int, reading: R
         return SeekOutcome(Quality.FAILED, cursor.source.obstacle or saved.get("obstacle", ""))
     if saved["layout"] != cursor.layout() or saved["mark"]["position"] >= target:
         return SeekOutcome(Quality.FAILED, "the number of ranks or the loader's settings have changed")
+    if target <= cursor.source.doubted_workers():
+        # The check would read only workers that had not yielded, which says nothing of the others' states.
+        return SeekOutcome(Quality.FAILED)
 
     mark = Mark(**saved["mark"])
     outcome = _open_and_check(cursor, mark, target, saved, reading)
@@ -64,17 +68,27 @@ def rewind(cursor: LoaderCursor, saved: Mapping[str, Any], reading: Reading, res
     origin = Mark(**saved["origin"])
 
     # Before its first sample, a stream's state may still describe the previous epoch. So the origin may be wrong.
+    is_hub_dataset = is_hub_stream(getattr(cursor.base_loader, "dataset", None))
+    workers = cursor.source.doubted_workers()
+    if is_hub_dataset and (workers or origin.digest is None):
+        return  # such a stream begins each pass at its start anyway
+    if len(saved["first_digests"]) < workers:
+        return  # a worker's state could not be checked
     if origin.digest is None:
         # It cannot be tested. Trust it only if it comes from the loader's own state_dict(), and none of the loader's
         # integer attributes, such as a count of its epochs, had changed.
         is_usable = cursor.source.has_own_state and not saved["counters"]
     else:
-        # Read one batch from the origin, and compare its digest.
-        is_usable = _open_and_check(cursor, origin, 1, saved, reading).quality == Quality.EXACT
+        # Read one batch from the origin, or one of each doubted worker, and compare the digests.
+        expected = {**saved, "position": workers, "digests": saved["first_digests"][:workers]}
+        is_usable = _open_and_check(cursor, origin, max(workers, 1), expected, reading).quality == Quality.EXACT
         cursor.undo_seek()
         reset()
     if is_usable:
         cursor.open_at(origin)
+        if origin.digest is None and cursor.source.has_left_epoch(origin):
+            cursor.undo_seek()
+            reset()
 
 
 def _open_and_check(
@@ -98,6 +112,8 @@ def _open_and_check(
         return SeekOutcome(Quality.FAILED, f"the seek in {cursor.name} raised {summarize(error)}")
     finally:
         counting.remove()
+    if cursor.source.has_left_epoch(mark):
+        return SeekOutcome(Quality.FAILED, f"after load_state_dict(), {cursor.name} is in another epoch")
     return _judge(cursor.name, mark, digests, saved, has_own_state=cursor.source.has_own_state)
 
 

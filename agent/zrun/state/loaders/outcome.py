@@ -23,7 +23,7 @@ class Quality(IntEnum):
     DOUBTFUL = 3
     """The stream has reached the position, but with other batches than before, or with ones that cannot be compared."""
     FAILED = 4
-    """There was no mark, or the stream has raised or ended."""
+    """There was no mark, or the stream has raised, ended or left its epoch."""
 
 
 class SeekOutcome(NamedTuple):

@@ -13,6 +13,7 @@ from zrun.state.data import worker_generators
 from zrun.state.loaders.sources import Source, is_stream
 from zrun.state.loaders.worker_pools import stop_workers
 from zrun.state.marks import stream_state
+from zrun.state.marks.stream_epochs import StreamEpochs, find_hub_streams
 from zrun.state.marks.stream_state import StreamState, TakenState
 from zrun.state.marks.track import Mark, Track
 from zrun.watch.objects.global_states import preserve_states
@@ -113,6 +114,18 @@ class InProcess(Source):
         self._state.note_loaded_attributes()
         return iterator
 
+    def doubted_workers(self) -> int:
+        return getattr(self.loader, "num_workers", 0) if find_hub_streams(self._owner) else 0
+
+    def has_left_epoch(self, mark: Mark) -> bool:
+        assert self._backup_before_seek is not None
+        epochs = self._backup_before_seek.epochs
+        workers = getattr(self.loader, "num_workers", 0)
+        if mark.position < max(workers, 1):  # a copy of the stream had not yielded yet
+            return epochs.has_gone_back() or epochs.has_overridden_script()
+        # A worker's state is also outdated just after an earlier seek, and with `snapshot_every_n_steps`.
+        return bool(workers) and epochs.has_gone_back()
+
     def undo(self) -> None:
         """Take back a seek, for example because it has led to the wrong batches."""
         if self._backup_before_seek is not None:
@@ -169,6 +182,7 @@ class _Backup:
     def __init__(self, owner: Any) -> None:
         streams = stream_state.nested_streams(owner).values()
         self._attributes = [(stream, dict(vars(stream))) for stream in streams]
+        self.epochs = StreamEpochs(owner)
 
         # Of a DataLoader, take only the dataset's state. The loader starts each pass from its beginning anyway, and
         # its own state_dict() may start workers.
@@ -184,7 +198,8 @@ class _Backup:
                 # A broken load_state_dict() may be the very reason for this undo. The attributes must then suffice.
                 # The batches that follow are still checked.
                 self._part = None
-            self._restore_attributes()  # again, because this load may have set attributes too
+        self.epochs.restore()  # the backup's own state may be of an earlier epoch too
+        self._restore_attributes()  # again, because these calls may have set attributes
 
     def _restore_attributes(self) -> None:
         for stream, attributes in self._attributes:

@@ -53,6 +53,14 @@ class Source:
         """Return an iterator that continues at the mark. Raises the stream's errors."""
         raise NotImplementedError
 
+    def doubted_workers(self) -> int:
+        """Return the number of workers if a mark may hold outdated states of those that had not yielded, or else 0."""
+        return 0
+
+    def has_left_epoch(self, mark: Mark) -> bool:  # noqa: ARG002
+        """Return whether `open` has taken the stream out of its epoch, because the mark holds an outdated state."""
+        return False
+
     def undo(self) -> None:
         """Put back the state that the stream had before `open`."""
 
