@@ -1,7 +1,7 @@
 """A rank raises: its words come before its cleanup, no idle cleanup holds the job up for long, and each log says whose fault it was."""
 
-import gzip
 import json
+import lzma
 import os
 import signal
 import subprocess
@@ -88,7 +88,7 @@ def test_a_killed_ranks_peer_completes_its_files_as_under_torchrun(make_job, tmp
     job = make_job(f"{script} {handler}", restart=ONCE)
     assert job.run() == 100, job.story()
     for folder in (bare, job.folder):
-        assert gzip.decompress((folder / "log-0.gz").read_bytes()) == b"all of it"
+        assert lzma.decompress((folder / "log-0.xz").read_bytes()) == b"all of it"
 
 
 @pytest.mark.long
@@ -96,7 +96,7 @@ def test_a_rank_that_raises_at_its_peers_exit_completes_its_files(make_job):
     job = make_job(str(SCRIPT.with_name("late_peer.py")), restart=ONCE)
     assert job.run() == 100, job.story()
     assert (job.folder / "summary").read_text() == "written"
-    assert gzip.decompress((job.folder / "log.gz").read_bytes()) == b"all of it"
+    assert lzma.decompress((job.folder / "log.xz").read_bytes()) == b"all of it"
 
 
 def test_a_retry_loop_ends_no_rank(make_job: MakeJob) -> None:

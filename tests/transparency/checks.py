@@ -1,6 +1,6 @@
 """What some cases demand besides equality. Each check gets the bare side and zrun's."""
 
-import gzip
+import lzma
 import shutil
 
 from tests.transparency.comparison import starts_of
@@ -43,7 +43,7 @@ def showed_its_progress(bare, zrun):
 
 
 def completed_its_files(_bare, zrun):
-    assert gzip.decompress(zrun.files()["log-0.gz"]) == b"all of it"
+    assert lzma.decompress(zrun.files()["log-0.xz"]) == b"all of it"
     assert b"did not exit" not in zrun.stream("stderr")
 
 

@@ -1,7 +1,7 @@
 """Rank 1 raises. Rank 0 raises only at its exit, and leaves a file each to an exit handler and Python's teardown."""
 
 import atexit
-import gzip
+import lzma
 import time
 from pathlib import Path
 
@@ -19,7 +19,7 @@ if dist.get_rank() == 1:
     raise ValueError("the fault")
 
 atexit.register(write_summary)
-log = gzip.GzipFile("log.gz", "wb")
+log = lzma.LZMAFile("log.xz", "wb")
 log.write(b"all of it")
 dist.barrier()
 dist.barrier()

@@ -1,6 +1,6 @@
 """Rank 1 is killed. Rank 0 handles the launcher's SIGTERM, raises, and leaves its archive to Python's teardown."""
 
-import gzip
+import lzma
 import os
 import signal
 import sys
@@ -12,7 +12,7 @@ terminated = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: terminated.set())
 
 dist.init_process_group("gloo")
-log = gzip.GzipFile(f"log-{dist.get_rank()}.gz", "wb", mtime=0)
+log = lzma.LZMAFile(f"log-{dist.get_rank()}.xz", "wb")
 log.write(b"all of it")
 dist.barrier()
 if dist.get_rank() == 1:

@@ -1,6 +1,6 @@
 """Leaves its files to Python: an unclosed archive, and a thread that writes for longer than the exit timeout."""
 
-import gzip
+import lzma
 import os
 import sys
 import threading
@@ -15,7 +15,7 @@ def write_slowly():
             time.sleep(0.1)
 
 
-log = gzip.GzipFile(f"log-{os.environ['RANK']}.gz", "wb", mtime=0)
+log = lzma.LZMAFile(f"log-{os.environ['RANK']}.xz", "wb")
 log.write(b"all of it")
 if sys.argv[1] == "fail":
     raise ValueError("bad batch")
