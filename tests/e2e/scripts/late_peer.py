@@ -19,7 +19,7 @@ if dist.get_rank() == 1:
     raise ValueError("the fault")
 
 atexit.register(write_summary)
-log = lzma.LZMAFile("log.xz", "wb")
+log = lzma.LZMAFile("log.xz", "wb")  # noqa: SIM115
 log.write(b"all of it")
 dist.barrier()
 dist.barrier()

@@ -12,7 +12,7 @@ terminated = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: terminated.set())
 
 dist.init_process_group("gloo")
-log = lzma.LZMAFile(f"log-{dist.get_rank()}.xz", "wb")
+log = lzma.LZMAFile(f"log-{dist.get_rank()}.xz", "wb")  # noqa: SIM115
 log.write(b"all of it")
 dist.barrier()
 if dist.get_rank() == 1:

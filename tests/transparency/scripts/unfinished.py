@@ -15,7 +15,7 @@ def write_slowly():
             time.sleep(0.1)
 
 
-log = lzma.LZMAFile(f"log-{os.environ['RANK']}.xz", "wb")
+log = lzma.LZMAFile(f"log-{os.environ['RANK']}.xz", "wb")  # noqa: SIM115
 log.write(b"all of it")
 if sys.argv[1] == "fail":
     raise ValueError("bad batch")
