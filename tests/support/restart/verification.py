@@ -92,7 +92,7 @@ def start(tmp_path, monkeypatch, install):
     monkeypatch.setenv(env.RUN_DIR, str(tmp_path / "run"))
     (node := tmp_path / "run" / "node-0").mkdir(parents=True)
 
-    attempts = []
+    attempts, blocks = [], []
 
     def start(number, rank=0, world_size=1, **settings):
         for earlier in attempts:
@@ -102,6 +102,7 @@ def start(tmp_path, monkeypatch, install):
         here = RankContext(rank, world_size, number, RankSettings(**settings))
         create_heartbeat(block := node / f"heartbeat-{number}-{rank}", rank, number, 0.0)
         here.heartbeat = HeartbeatWriter(block)
+        blocks.append(here.heartbeat._map)
         here.batch_record = RecordWriter(RunFolder(tmp_path / "run").batch_records(number), rank)
         RunFolder(tmp_path / "run").batch_records(number).mkdir(parents=True, exist_ok=True)
         attempts.append(Attempt(here))
@@ -114,3 +115,5 @@ def start(tmp_path, monkeypatch, install):
     hooks._installed.clear()
     for attempt in attempts:
         attempt.end()
+    for block in blocks:  # each holds a descriptor, which a real rank keeps until its exit
+        block.close()
