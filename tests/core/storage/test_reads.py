@@ -38,6 +38,11 @@ def test_a_pattern_matches_as_in_pathlib(tree, pattern):
     assert sorted(reads.glob(tree, pattern)) == sorted(tree.glob(pattern))
 
 
+@pytest.mark.parametrize("pattern", ["**/*", "**/*.json", "a/**/*.json", "no/**/*"])
+def test_two_stars_match_any_depth_as_in_pathlib(tree, pattern):
+    assert sorted(reads.glob(tree, pattern)) == sorted(tree.glob(pattern))
+
+
 @pytest.mark.parametrize("name", ["", "link", "file", "nothing"])
 def test_a_walk_finds_the_same_as_pathlib(tree, name):
     assert sorted(reads.walk(tree / name)) == sorted((tree / name).rglob("*"))

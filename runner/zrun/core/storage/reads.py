@@ -100,9 +100,11 @@ def list_folder(folder: Path) -> list[Path]:
 
 
 def glob(folder: Path, pattern: str) -> Iterator[Path]:
-    """Like `Path.glob` for a pattern without `**`. Raises OSError, except for a folder that is forbidden."""
+    """Like `Path.glob` for a pattern without a final `**`. Raises OSError, except for a folder that is forbidden."""
     name, _, rest = pattern.partition("/")
-    if any(wildcard in name for wildcard in "*?["):
+    if name == "**":
+        matches = [folder, *(path for path in walk(folder) if is_folder(path) and not is_link(path))]
+    elif any(wildcard in name for wildcard in "*?["):
         matches = [folder / entry.name for entry in _scan(folder) if fnmatchcase(entry.name, name)]
     else:
         try:
