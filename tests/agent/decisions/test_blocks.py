@@ -6,7 +6,7 @@ from tests.support.agent.node_machine import Play, ending, exited, heartbeat, ki
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
 from zrun.agent.decisions.exits.blocks import WRITE_PAUSE_S
-from zrun.agent.decisions.exits.last_writes import PEER_ERROR_S
+from zrun.agent.decisions.exits.last_writes import IDLE_CLEANUP_S, PEER_ERROR_S
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import Flag
 from zrun.wire.blocks import BlockStatus
@@ -190,10 +190,23 @@ def test_a_rank_in_a_collective_gets_a_moment_to_notice_that_its_peer_is_gone(ou
     assert not killed(play.say(waiting, *error(1, final=True), ordered(), exited(1, 1)))
     assert play.machine.deadline() == pytest.approx(play.now + PEER_ERROR_S)
     if outcome == "no block":
-        assert killed(play.say(*error(0, final=True)))
+        assert not killed(play.say(*error(0, final=True))), "its exit handlers have not run"
+        assert killed(play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag.EXIT_HANDLERS_DONE)})))
     else:
         play.say(*(error(0, RankEventKind.LEAVING) if outcome == "block" else []))
         assert killed(play.at(play.now + PEER_ERROR_S + 0.01)) == (outcome == "nothing")
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_a_rank_that_raises_at_an_exit_on_another_node_runs_its_exit_handlers(is_stuck):
+    play = on_two_nodes()
+    waiting = e.HeartbeatsRead({0: heartbeat(0, **IN_COLLECTIVE)})
+    assert not killed(play.say(waiting, ordered(blocks=BlockStatus(exits=True))))
+    assert not killed(play.say(*error(0, final=True), ordered()))
+    if is_stuck:
+        assert seconds_to_kill(play) == about(IDLE_CLEANUP_S)
+    else:
+        assert killed(play.say(e.HeartbeatsRead({0: heartbeat(0, flags=Flag.EXIT_HANDLERS_DONE)})))
 
 
 @pytest.mark.parametrize("has_block", [False, True])

@@ -68,10 +68,10 @@ def exit_deadlines(state: NodeState) -> list[float]:
     for worker in record.living_workers:
         if worker.raised_at is None:
             continue
-        if Flag.EXIT_HANDLERS_DONE in worker.flags and _follows_a_death(state, worker.raised_at):
+        # Such a rank has lived until its exception only because it might have had a block.
+        was_spared = worker.in_flight_error is None and worker.raised_at > record.block_watch.only_peers_since
+        if Flag.EXIT_HANDLERS_DONE in worker.flags and (was_spared or _follows_a_death(state, worker.raised_at)):
             continue
-        if worker.in_flight_error is None and worker.raised_at > record.block_watch.only_peers_since:
-            continue  # it was spared only because it might have had a block
         # It gets more time for as long as it shows work, up to a limit.
         worked_until = min(
             max(worker.raised_at, worker.worked_at) + IDLE_CLEANUP_S, worker.raised_at + LONGEST_CLEANUP_S
