@@ -41,9 +41,22 @@ def save(file=shard):
     torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, file)
 
 
+def wait_until_the_survivor_is_in_a_collective():
+    """Only a rank in a collective raises at its peer's exit. zrun kills one that is still computing."""
+    if is_last:
+        while not Path("failed-0").exists():
+            time.sleep(0.01)
+    else:
+        barrier = dist.barrier(async_op=True)
+        Path("failed-0").touch()
+        barrier.wait()  # raises, since the last rank never joins
+
+
 def fail():
     if args.kind in {"slow-rank", "option"}:  # as a check of the reduced loss does
         dist.barrier()
+    elif args.kind in {"peer", "killed", "mixture"}:
+        wait_until_the_survivor_is_in_a_collective()
     elif not is_last:
         return
     Path(f"failed-{rank}").write_text(repr(time.time()))
