@@ -1,10 +1,12 @@
 """A run continues where it lies now, and a copy leaves its original alone."""
 
+import errno
 import json
 import shutil
 
 import pytest
 from msgspec.structs import replace
+from tests.support.failing_lookups import fail_folder
 
 from zrun.core import sources
 from zrun.core.errors import UsageError
@@ -76,6 +78,7 @@ def test_the_same_command_continues_in_the_new_place(tmp_path, carry):
     prepare_resume(folder, spec_to_dict(job_in(new)), {})
     assert saves_of(folder) == [str(new / "out/last.pt"), str(tmp_path / "results/last.pt")]
     assert folder.result_flag(str(new / "log.txt")).exists()
+    assert list(sources.read(sources.locate(folder.root, 0))) == [str(new / "train.py"), str(new / "out")]
     assert json.loads(folder.resume_request.read_text())["moved"] == {"old": str(old), "new": str(new)}
     assert moved_runs.find_move(folder) is None
     assert contents_of(old) == before
@@ -137,6 +140,26 @@ def test_a_copy_may_not_share_the_originals_checkpoints(tmp_path):
     shutil.rmtree(original.root)
     prepare_resume(copy, spec_to_dict(job_in(new, checkpoints)), {})
     assert saves_of(copy)[0] == str(new / "out/last.pt")
+
+
+@pytest.mark.parametrize("code", [errno.EACCES, errno.ESTALE])
+def test_a_copy_continues_although_its_original_cannot_be_read(tmp_path, monkeypatch, code):
+    job = leave_run(tmp_path / "old").job
+    new = shutil.copytree(tmp_path / "old", tmp_path / "new")
+    fail_folder(monkeypatch, tmp_path / "old", code)
+    folder = Command(new / "runs", job_in(new)).choose().folder
+    assert folder == RunFolder(new / "runs" / job)
+    prepare_resume(folder, spec_to_dict(job_in(new)), {})
+    assert saves_of(folder)[0] == str(new / "out/last.pt")
+
+
+def test_it_may_not_share_that_originals_checkpoints_either(tmp_path, monkeypatch):
+    (checkpoints := tmp_path / "checkpoints").mkdir()
+    job = leave_run(tmp_path / "old", checkpoints).job
+    new = shutil.copytree(tmp_path / "old", tmp_path / "new")
+    fail_folder(monkeypatch, tmp_path / "old", errno.EACCES)
+    with pytest.raises(UsageError, match="is a copy of"):
+        prepare_resume(RunFolder(new / "runs" / job), spec_to_dict(job_in(new, checkpoints)), {})
 
 
 def test_a_link_to_the_run_is_no_copy(tmp_path):

@@ -379,7 +379,11 @@ def find_training(job: str | None, coordinator: str | None = None) -> Target:
 
 
 def locate(job: str, name: str, run_dir: str, coordinator: str) -> Target:
-    """Return the target of a run, with its directory if that is on this machine."""
-    return Target(
-        job, name, RunFolder(Path(run_dir)) if run_dir and reads.is_folder(Path(run_dir)) else None, coordinator
-    )
+    """Return the target of a run, with its directory if that is on this machine. Raises OSError."""
+    try:
+        has_folder = bool(run_dir) and reads.is_folder(Path(run_dir))
+    except PermissionError:
+        if not coordinator:
+            raise
+        has_folder = False  # as for a colleague's job, about which the coordinator can still be asked
+    return Target(job, name, RunFolder(Path(run_dir)) if has_folder else None, coordinator)

@@ -119,7 +119,10 @@ def _compact(path: Path) -> None:
 
 
 def list_runs() -> list[RunEntry]:
-    """Return the runs that are remote or whose directory still exists, newest first, without duplicates."""
+    """Return the runs that are remote or not known to be deleted, newest first, without duplicates.
+
+    One whose directory cannot be read stays listed, so that it fails only the commands that act on it.
+    """
     entries: dict[str, RunEntry] = {}
     removed: set[str] = set()
     for line in reversed(read_or_empty(registry_path()).splitlines()):
@@ -139,6 +142,6 @@ def list_runs() -> list[RunEntry]:
         except (ValueError, KeyError, TypeError, AttributeError):
             continue  # a line truncated by a crash
         is_remote = bool(entry.coordinator) and entry.job not in removed
-        if entry.job not in entries and (is_remote or reads.is_folder(entry.folder)):
+        if entry.job not in entries and (is_remote or reads.may_exist(entry.folder)):
             entries[entry.job] = entry
     return list(entries.values())

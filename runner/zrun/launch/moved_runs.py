@@ -21,6 +21,7 @@ from zrun.core.moves import Move, possible_moves
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
 from zrun.core.storage import reads
+from zrun.launch import skim
 
 _RECORDS: Final = ("node-*/saved-work.jsonl", "node-*/inputs.jsonl", "audit/**/*.json", "launch-*.json", "verdict.json")
 """The files whose paths decide what a resume reads, compares, moves aside or deletes."""
@@ -68,7 +69,7 @@ def settle(folder: RunFolder, spec: dict[str, Any]) -> Move | None:
     move = find_move(folder, spec)
     if original is None or move is None:
         return None
-    is_copy = reads.exists(RunFolder(original).spec_json) and not is_same_folder(original, folder.root)
+    is_copy = reads.may_exist(RunFolder(original).spec_json) and not is_same_folder(original, folder.root)
     if is_copy:
         _check_separate_checkpoints(folder, RunFolder(original), spec)
 
@@ -124,7 +125,8 @@ def _has_code(folder: RunFolder, move: Move) -> bool:
 def _check_separate_checkpoints(copy: RunFolder, original: RunFolder, spec: dict[str, Any]) -> None:
     """Both runs have one id, so each would take the other's checkpoints for its own, and prune them."""
     directory = spec["checkpoint"]["dir"]
-    of_original = read_spec(original)["checkpoint"]["dir"]
+    # If the original cannot be read, the copy's spec.json says what it had at the time of the copy.
+    of_original = read_spec(original if skim.read_name(original) else copy)["checkpoint"]["dir"]
     is_same_store = "://" in directory and directory == of_original
     if is_same_store or is_same_folder(copy.root / directory, original.root / of_original):
         raise UsageError(

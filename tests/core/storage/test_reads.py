@@ -2,6 +2,7 @@
 
 import errno
 import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -61,6 +62,19 @@ def test_a_search_raises_an_error_at_any_depth(tree, monkeypatch, pattern):
     fail_lookups(monkeypatch, tree / "a/deep")
     with pytest.raises(OSError, match="Input/output"):
         list(reads.glob(tree, pattern) if pattern else reads.walk(tree))
+
+
+@pytest.mark.parametrize(
+    ("code", "times", "raises", "pauses"),
+    [(errno.EIO, 1, False, 1), (errno.EIO, 2, True, 1), (errno.EACCES, 1, True, 0)],
+)
+def test_a_lookup_is_retried_once_and_only_for_a_failure(tree, monkeypatch, code, times, raises, pauses):
+    slept = []
+    monkeypatch.setattr(reads.time, "sleep", slept.append)
+    fail_lookups(monkeypatch, tree / "file", code, times)
+    with reads.retrying_lookups(), pytest.raises(OSError, match=os.strerror(code)) if raises else nullcontext():
+        assert reads.is_file(tree / "file")
+    assert len(slept) == pauses
 
 
 def test_a_search_passes_over_a_forbidden_folder(tree, monkeypatch):

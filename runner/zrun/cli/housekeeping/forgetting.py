@@ -46,7 +46,7 @@ def forget_run(job: str, folder: RunFolder | None, address: str, silent: set[str
             warning += "; it forgets the job at its next start" if warning else ""
 
     # The deleted directory may have been a copy of the registered one.
-    if any(entry.job == job and not reads.is_folder(entry.folder) for entry in registry.list_runs()):
+    if any(entry.job == job and not reads.may_exist(entry.folder) for entry in registry.list_runs()):
         registry.unregister(job)
     return warning
 

@@ -10,6 +10,8 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final, TypeVar
@@ -22,6 +24,7 @@ ABSENT: Final = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 """The errors with which working storage answers that there is no such file."""
 PAUSE_S: Final = 1.0
 """The delay before a retry, in which a network file system may reconnect."""
+_is_retrying: Final = ContextVar("is_retrying", default=False)
 _ZIP_END: Final = b"PK\x05\x06"
 _ZIP_END_BYTES: Final = 22
 _ZIP_COMMENT_BYTES: Final = 1 << 16
@@ -56,10 +59,32 @@ def read_or_fail_attempt(subject: object, read: Callable[[], _T]) -> _T:
         raise UnreadableError(f"{subject} could not be read: {error}") from None
 
 
+@contextmanager
+def retrying_lookups() -> Iterator[None]:
+    """Have the functions below ask once more if the storage fails. Use it around code that cannot run twice."""
+    token = _is_retrying.set(True)
+    try:
+        yield
+    finally:
+        _is_retrying.reset(token)
+
+
+def _look_up(operation: Callable[[], _T]) -> _T:
+    try:
+        return operation()
+    except OSError as error:
+        # These errors are answers about the path, so the pause would only slow the caller down.
+        is_answer = isinstance(error, (*ABSENT, PermissionError)) or error.errno in {errno.ELOOP, errno.ENAMETOOLONG}
+        if is_answer or not _is_retrying.get():
+            raise
+    time.sleep(PAUSE_S)
+    return operation()
+
+
 def find_status(path: Path, *, follow_links: bool = True) -> os.stat_result | None:
     """Return None if nothing is at `path`. Raises OSError."""
     try:
-        return path.stat(follow_symlinks=follow_links)
+        return _look_up(lambda: path.stat(follow_symlinks=follow_links))
     except (*ABSENT, ValueError):  # the latter for a name that no file can have
         return None
     except OSError as error:
@@ -71,6 +96,14 @@ def find_status(path: Path, *, follow_links: bool = True) -> os.stat_result | No
 def exists(path: Path, *, follow_links: bool = True) -> bool:
     """Whether anything is at `path`. Raises OSError if the storage cannot tell."""
     return find_status(path, follow_links=follow_links) is not None
+
+
+def may_exist(path: Path) -> bool:
+    """Return False only if the storage says that nothing is at `path`."""
+    try:
+        return exists(path)
+    except OSError:
+        return True
 
 
 def is_folder(path: Path) -> bool:
@@ -94,7 +127,7 @@ def is_link(path: Path) -> bool:
 def list_folder(folder: Path) -> list[Path]:
     """Return the sorted entries, or none if there is no such folder. Raises OSError."""
     try:
-        return sorted(folder.iterdir())
+        return _look_up(lambda: sorted(folder.iterdir()))
     except ABSENT:
         return []
 
@@ -127,7 +160,7 @@ def walk(folder: Path) -> Iterator[Path]:
 
 def _scan(folder: Path) -> list[os.DirEntry[str]]:
     try:
-        with os.scandir(folder) as entries:
+        with _look_up(lambda: os.scandir(folder)) as entries:
             return list(entries)
     except (*ABSENT, PermissionError):  # a search comes across `lost+found`, and the runs of other users
         return []

@@ -144,7 +144,7 @@ def _list_local(earliest_start: float) -> Iterator[dict[str, Any]]:
         if entry.started >= earliest_start and not running_launch(RunFolder(entry.folder)):
             try:
                 status = locate(entry.job, entry.name, entry.dir, entry.coordinator).status()
-            except ZrunError as error:
+            except (ZrunError, OSError) as error:
                 status = decode_status({"state": UNKNOWN, "reason": str(error)})
             yield _row(entry.job, entry.name, status, str(entry.dir), entry.started)
 
