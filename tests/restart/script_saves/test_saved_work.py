@@ -1,5 +1,7 @@
 """A restart that ignores the script's own checkpoints is reported, and destroys none of them."""
 
+import errno
+import os
 import pickle
 import shutil
 from pathlib import Path
@@ -14,6 +16,7 @@ from tests.worker.hooked import install
 from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import restart_args
@@ -184,6 +187,48 @@ def test_strict_stops_before_a_file_that_cannot_be_preserved_is_overwritten(atte
     with pytest.raises(ResumeRiskError, match="could not be preserved"):
         torch.save(state(0), "last.pt")
     assert torch.load("last.pt") == state(50)
+
+
+def fail_one_lookup(monkeypatch, tracker, number):
+    """Have the tracker's lookup with this number fail. Return the list of its lookups, which then grows."""
+    lookups = []
+
+    def failing(original):
+        def lookup(path, *args, **kwargs):
+            if tracker.is_paused and not str(path).startswith("/proc"):
+                lookups.append(path)
+                if len(lookups) == number:
+                    raise OSError(errno.ESTALE, "Stale file handle", str(path))
+            return original(path, *args, **kwargs)
+
+        return lookup
+
+    monkeypatch.setattr(reads, "PAUSE_S", 0.0)
+    for function in ("stat", "scandir"):
+        monkeypatch.setattr(os, function, failing(getattr(os, function)))
+    return lookups
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_one_failed_lookup_in_a_save_leaves_its_record_as_it_would_be(attempt, monkeypatch, capsys, tmp_path, writer):
+    path, save, _ = WRITERS[writer]
+
+    def record(failing_lookup):
+        for entry in tmp_path.iterdir():
+            (shutil.rmtree if entry.is_dir() else os.unlink)(entry)
+        tracker = attempt(1)
+        tracker.step_counted(1)
+        with monkeypatch.context() as patch:
+            lookups = fail_one_lookup(patch, tracker, failing_lookup)
+            save(state(1), path)
+            save(state(2), path)
+        assert capsys.readouterr().err == "", lookups[failing_lookup - 1]
+        return len(lookups), [(entry["event"], entry.get("path"), entry.get("new")) for entry in tracker.ledger.read()]
+
+    count, undisturbed = record(failing_lookup=0)
+    assert count
+    for number in range(1, count + 1):
+        assert record(number)[1] == undisturbed
 
 
 @pytest.mark.parametrize("writer", WRITERS)

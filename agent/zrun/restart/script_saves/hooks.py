@@ -6,7 +6,7 @@ them. Writers and readers in native code (torch.save, safetensors) are reported 
 The *tracker* records the script's saves in the ledger, and protects earlier saves. This module also creates the
 process's one tracker, and has the functions through which other code reaches it. They call it under `tracker.guard`,
 which turns an error of zrun's into a warning, and `tracker.paused()`, which keeps zrun's own file operations from being
-reported.
+reported. An error ends the tracking for good, so a file operation's lookups are retried.
 """
 
 import os
@@ -152,7 +152,7 @@ def _repair_earlier_output(tracker: Tracker) -> None:
 def report(event: FileEvent) -> None:
     """Pass on an operation that raises no audit event."""
     if (tracker := current()) is not None:
-        with tracker.guard, tracker.paused():
+        with tracker.guard, tracker.paused(), reads.retrying_lookups():
             tracker.report(event)
 
 
@@ -163,7 +163,7 @@ def _audit(name: str, args: tuple[Any, ...]) -> None:
         return
     if (tracker := current()) is not None:
         # After these errors the operation itself fails, or another rank has just deleted the directory.
-        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
+        with tracker.guard, tracker.paused(), reads.retrying_lookups(), suppress(FileNotFoundError, PermissionError):
             if (event := event_of(name, args)) is not None:
                 tracker.report(event)
                 return
@@ -177,7 +177,7 @@ def _report_to_keeper(describe: Callable[[], FileEvent | None]) -> None:
     """Pass on what the tracker ignores: a Session's operations, and writes to Python files, such as saved settings."""
     tracker = _installed[0]
     if not (tracker.is_paused or tracker.guard.disabled or tracker.rank.is_forked_child):
-        with tracker.guard, tracker.paused(), suppress(FileNotFoundError, PermissionError):
+        with tracker.guard, tracker.paused(), reads.retrying_lookups(), suppress(FileNotFoundError, PermissionError):
             if (event := describe()) is not None:
                 _keepers[0].on_event(event)
 

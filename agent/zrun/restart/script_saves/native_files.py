@@ -16,6 +16,7 @@ from typing import Any, Final
 from zrun.core.diagnosis.script_errors import calls_script
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import Patches
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.restart.script_saves import contents, hooks, room
@@ -114,7 +115,7 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
         return result
     # The pause keeps the write's own file events from reporting this save a second time.
     with tracker.paused():
-        with tracker.guard:
+        with tracker.guard, reads.retrying_lookups():
             _report_save(tracker, value, file, examine)
         try:
             result = write()
