@@ -102,6 +102,25 @@ def test_files_left_open_are_flushed_before_the_error_report_of_a_script_that_ra
     assert (bare.folder / "binary").read_bytes() == b"bytes"
 
 
+def test_a_script_without_an_open_file_has_its_output_flushed_without_a_search(bare):
+    bare.script(
+        """
+        import gc, sys, time
+        from zrun.worker import script_end
+        script_end._SLOW_FLUSH_S = 60
+        gc.get_objects = lambda: open("searched", "w").close() or []
+        sys.stdout = open(1, "w", closefd=False)
+        print("still in the buffer")
+        sys.excepthook = lambda *_: time.sleep(60)
+        raise ValueError("x")
+        """
+    )
+    bare.start("train.py")
+    bare.note("last-words", final=True)
+    assert bare.out() == "still in the buffer\n"
+    assert not (bare.folder / "searched").exists()
+
+
 BLOCKED = """
 import os, sys, time
 ours, full = os.pipe()
