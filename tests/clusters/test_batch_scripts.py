@@ -9,7 +9,7 @@ pytestmark = pytest.mark.long
 
 LOSES_A_CHILD = """
 import subprocess, sys
-assert subprocess.run([sys.executable, "-c", "b'x' * (2 << 30)"]).returncode == -9
+assert subprocess.run([sys.executable, "-c", "b'x' * (6 << 30)"]).returncode == -9
 """
 SAVES_AT_TERM = """
 import pathlib, signal, sys, time
@@ -42,7 +42,7 @@ def test_a_survived_oom_kill_prevents_neither_the_requeue_nor_the_success(login,
     if not slurm.is_confined:
         pytest.skip("needs writable cgroups of version 1")
     (login.folder / "train.py").write_text(LOSES_A_CHILD + SCRIPT)
-    job = submit("--mem=1000")
+    job = submit("--mem=3000")  # the child must outgrow torchrun, which has 0.7 GB with a CUDA build of torch
     login.admit()
     login.reach_time_limit(job, is_own_script=is_own_script)
     login.finish()
