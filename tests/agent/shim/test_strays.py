@@ -85,3 +85,17 @@ def test_a_helper_that_serves_nobody_ends(tmp_path):
         assert living(family) == set()
 
     play(tmp_path, story)
+
+
+@pytest.mark.parametrize(("code", "is_named"), [("from multiprocessing.forkserver import main", False), ("pass", True)])
+def test_the_script_is_not_blamed_for_a_helper_that_is_slow_to_exit(tmp_path, code, is_named):
+    async def story(one):
+        await one.start()
+        await one.run(HELPER.replace("from multiprocessing.resource_tracker import main", code))
+        await one.until(lambda: one.message("exited"))
+        family = one.family()
+        one.link.kill(1, name_strays=True)
+        assert len((await one.until(lambda: one.message("swept")))["strays"]) == is_named
+        assert living(family) == set()
+
+    play(tmp_path, story)

@@ -20,7 +20,7 @@ from zrun.agent.shim.killing import kill_until_gone
 from zrun.agent.shim.lock import ShimLock
 from zrun.agent.shim.messages import CleanupResult
 from zrun.agent.shim.process_finder import ProcessFinder
-from zrun.agent.shim.strays import Strays
+from zrun.agent.shim.strays import Strays, is_helper
 from zrun.core.diagnosis.error_codes import UNKILLABLE_MARKER
 from zrun.core.host import procfs
 from zrun.core.host.procfs import Proc, read_proc
@@ -191,7 +191,9 @@ class ProcessTree:
             others = [proc for proc in self._finder.find_cheaply() if proc.pid not in watched_pids]
             strays = [proc for proc in others if read_proc(proc.pid, "comm").strip() != STORE_PROCESS_NAME.encode()]
             if not strays or time.monotonic() >= until:
-                return [procfs.describe(proc) for proc in sorted(strays, key=lambda proc: proc.pid)]
+                # The script cannot wait for a helper. A fork server that has imported torch takes seconds to exit.
+                of_script = (proc for proc in strays if not is_helper(proc))
+                return [procfs.describe(proc) for proc in sorted(of_script, key=lambda proc: proc.pid)]
             time.sleep(_STRAYS_POLL_S)
             self._keep_alive()
 

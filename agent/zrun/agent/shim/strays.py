@@ -39,8 +39,12 @@ class Strays:
 
     def has_work_among(self, procs: Iterable[Proc]) -> bool:
         """Whether any of these is a stray, and no helper."""
-        commands = (read_proc(proc.pid, "cmdline") for proc in procs if proc in self)
-        return any(not any(part in command for part in _HELPERS) for command in commands)
+        return any(proc in self and not is_helper(proc) for proc in procs)
+
+
+def is_helper(proc: Proc) -> bool:
+    command = read_proc(proc.pid, "cmdline")
+    return any(part in command for part in _HELPERS)
 
 
 def _is_abandoned_loader_worker(pid: int) -> bool:
