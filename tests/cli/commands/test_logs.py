@@ -369,7 +369,19 @@ def test_the_first_error_is_found_wherever_it_is(
         patch.setattr(files, "_SEARCHED", 64)
         found = files.from_first_error(path, 3)
     begin = next(n for n, line in enumerate(lines) if line["level"] == "error")
-    assert found == lines[begin : begin + 3]
+    counted = [n for n in range(begin, len(lines)) if not lines[n]["msg"].startswith("  ")]
+    assert found == lines[begin : counted[2] + 1 if len(counted) > 2 else None]
+
+
+@pytest.mark.parametrize("prefix", ["", "[rank0]: "])
+def test_the_first_error_includes_the_exception_of_a_long_traceback(make_run, write_log, capsys, prefix):
+    folder = make_run("gpt2-0000aa", state="FAILED")
+    write_log(folder, 1, 0, [f"{prefix}Traceback (most recent call last):"], level="error")
+    write_log(folder, 1, 0, [f'{prefix}  File "train.py", line 3, in f', f"{prefix}    f()"] * 100)
+    write_log(folder, 1, 0, [f"{prefix}ValueError: the cause", *["later"] * 100])
+    shown = messages(capsys, "--first-error")
+    assert shown[201].endswith("ValueError: the cause")
+    assert shown[202:] == ["[rank 0] later"] * 38
 
 
 def test_a_line_of_a_million_odd_characters_is_escaped(capsys: pytest.CaptureFixture[str]) -> None:

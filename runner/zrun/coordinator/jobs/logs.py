@@ -74,7 +74,7 @@ def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed_r
 
     named = {(attempt, rank) for rank in blamed_ranks}
     lines = merge.first_error(folder, [attempt], named, line_filter, min(query.tail, merge.AFTER_ERROR))
-    return {"attempt": attempt, "ranks": ranks, "lines": lines, **cursor_field}
+    return {"attempt": attempt, "ranks": ranks, "lines": lines[: query.tail], **cursor_field}
 
 
 def _page(folder: RunFolder, attempt: int, known: Positions, query: LogQuery, line_filter: Filter) -> dict[str, Any]:

@@ -28,6 +28,9 @@ _COMPACT_ERROR_PATTERNS: Final = (b'"error","msg":', b'"critical","msg":')
 """What marks an error in the JSON that the agent writes. Long patterns are found faster than short ones."""
 _SPACED_ERROR_PATTERNS: Final = (b'"level": "error"', b'"level": "critical"')
 """The same for JSON with a space after each colon."""
+_INDENTED: Final = re.compile(r"(\[rank\d+\]: )?  ")
+"""torch puts the rank in front of each line of a traceback."""
+_LONGEST_EXCERPT: Final = 1000
 _DEEPEST: Final = 128
 """The most levels of a line's objects and arrays. The API's serializer refuses more than about 250."""
 
@@ -165,7 +168,10 @@ def _is_before(line: Line, timestamp: str) -> bool:
 
 
 def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> list[Line]:
-    """Return `count` unfiltered lines, starting at the first line of level error or above that `keep` accepts."""
+    """Return `count` unfiltered lines, starting at the first line of level error or above that `keep` accepts.
+
+    Indented lines do not count, because the frames of a traceback would push out its exception.
+    """
     try:
         file = os.fdopen(open_plain(path), "rb")
     except OSError:
@@ -177,8 +183,11 @@ def from_first_error(path: Path, count: int, keep: Keep = lambda _: True) -> lis
             if severity(first) < LEVELS["error"] or not keep(first):
                 continue
             lines = [first]
-            while len(lines) < count and (raw := file.readline()).endswith(b"\n"):
-                lines.append(parse(raw))
+            counted = 1
+            while counted < count and len(lines) < _LONGEST_EXCERPT and (raw := file.readline()).endswith(b"\n"):
+                lines.append(line := parse(raw))
+                if not _INDENTED.match(str(line.get("msg", ""))):
+                    counted += 1
             return lines
     return []
 

@@ -13,7 +13,7 @@ from zrun.formats.logs.files import LEVELS, Line
 from zrun.formats.logs.follow import FileFollower, LogPosition, format_cursor, parse_cursor
 
 AFTER_ERROR: Final = 40
-"""Lines shown from the first error on."""
+"""Lines shown from the first error on, apart from indented ones."""
 _LINES_BEFORE_EXIT: Final = 10
 """How many of its last lines are shown of a rank that has failed without logging an error."""
 _READ_AT_ONCE: Final = 32 << 20
