@@ -59,6 +59,7 @@ def test_a_failed_drill_says_why_and_where_to_look() -> None:
     assert "disturbed.log" in output
 
 
+@pytest.mark.forks
 def test_a_report_that_cannot_be_written_is_shown_all_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -71,6 +72,7 @@ def test_a_report_that_cannot_be_written_is_shown_all_the_same(
     shown = capfd.readouterr()
     assert "NOT SURVIVED: not injected" in shown.out
     assert "report.json cannot be written" in shown.err
+    assert "Traceback" not in shown.err  # an error of zrun's has the same exit code
 
 
 def test_the_json_has_every_time_and_the_first_difference() -> None:
