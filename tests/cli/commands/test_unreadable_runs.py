@@ -55,10 +55,10 @@ def test_it_stays_registered_through_a_compaction(other_run, monkeypatch):
     assert [json.loads(line)["job"] for line in registry.registry_path().read_text().splitlines()] == [LOST, OTHER]
 
 
-def test_nothing_is_deleted_that_it_may_need_once_its_storage_is_back(other_run, code):
-    is_forbidden = code == errno.EACCES
-    assert main(["rm", "--yes", OTHER]) == (0 if is_forbidden else 1)
-    assert other_run.root.exists() != is_forbidden
+def test_nothing_is_deleted_that_it_may_need_once_its_storage_is_back(other_run, capsys, code):
+    assert main(["rm", "--yes", OTHER]) == 1
+    assert os.strerror(code) in capsys.readouterr().err
+    assert other_run.root.exists()
 
 
 def test_a_colleagues_job_is_left_to_its_coordinator(tmp_path, monkeypatch):

@@ -11,7 +11,6 @@ spared if `zrun ckpt pin` has *pinned* it, or if it has *added files*, which zru
 import errno
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -117,13 +116,8 @@ def _resolve(place: StoragePath) -> StoragePath:
 
 
 def list_registered_runs() -> list[RunFolder]:
-    """Leave out those that are forbidden. Raises OSError, since an unreadable run may need another's checkpoints."""
-    folders = []
-    for entry in registry.list_runs():
-        with suppress(PermissionError):
-            if reads.is_folder(entry.folder):
-                folders.append(RunFolder(entry.folder))
-    return folders
+    """Raises OSError if one cannot be read, since it may need the checkpoints that are about to be deleted."""
+    return [RunFolder(entry.folder) for entry in registry.list_runs() if reads.is_folder(entry.folder)]
 
 
 def list_unregistered_runs() -> list[RunFolder]:
