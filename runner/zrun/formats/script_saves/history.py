@@ -26,6 +26,8 @@ EARLY_FOLDER: Final = "made-early"
 """A ledger event: the folder `path` was made after that many backward `passes`, but before any step."""
 EARLY_SAVES_CUT: Final = "early-saves-cut"
 """A ledger event: the rank has written too many files before any step, so its further ones are not recorded."""
+TRACKING_ENDED: Final = "tracking-ended"
+"""A ledger event: after `step` steps, an error has ended the rank's record of file operations for this attempt."""
 CACHED_PATHS: Final = 1 << 14
 """A script may rewrite thousands of files in each save, so what is derived from a path alone is cached."""
 
@@ -53,6 +55,8 @@ class SavedFile:
     """It was written after a backward pass, but before any step."""
     holds: Holds | None = None
     """None if zrun has not seen its contents."""
+    may_be_replaced: bool = False
+    """The rank's tracking has ended since, so the file may now be that of a later save."""
 
 
 Files = dict[Path, SavedFile]
@@ -89,6 +93,10 @@ def existing_saved_files(entries: Sequence[Entry]) -> Files:
                     last_writes[entry["target"]] = write
             case "removed":
                 last_writes.pop(entry["path"], None)
+            case event if event == TRACKING_ENDED:
+                for name, write in last_writes.items():
+                    if write["rank"] == entry["rank"]:
+                        last_writes[name] = write | {"may_be_replaced": True}
     return {path_of(name): _describe_file(write) for name, write in last_writes.items()}
 
 
@@ -96,9 +104,15 @@ def _describe_file(write: Entry) -> SavedFile:
     if write["event"] == "logged":
         return SavedFile(write["attempt"], write["rank"], Kind.OTHER)
     holds = None if write.get("holds") is None else Holds(write["holds"])
-    kind = Kind(write["kind"])
     return SavedFile(
-        write["attempt"], write["rank"], kind, save_of(write), write.get("step", 0), "passes" in write, holds
+        write["attempt"],
+        write["rank"],
+        Kind(write["kind"]),
+        save=save_of(write),
+        step=write.get("step", 0),
+        is_early="passes" in write,
+        holds=holds,
+        may_be_replaced="may_be_replaced" in write,
     )
 
 

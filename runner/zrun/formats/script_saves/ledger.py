@@ -65,6 +65,10 @@ class Ledger:
         self._unwritten.append(
             f"\n{json.dumps(stamp(entry))}".encode()
         )  # the newline ends any truncated line before it
+        self.flush()
+
+    def flush(self) -> None:
+        """Try to write the entries that are waiting."""
         while True:
             try:
                 line = self._unwritten.popleft()

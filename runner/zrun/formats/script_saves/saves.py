@@ -58,6 +58,8 @@ class Save:
     world_size: int | None = None
     is_foreground: bool = True
     """The training thread has written it or called `dcp.async_save`, so all of it belongs to one step."""
+    is_fully_recorded: bool = True
+    """False if a rank's tracking has ended during or before it, so that it may have further files."""
     lost_files: set[Path] = field(default_factory=set)
     """The state files that a later operation has replaced or removed."""
 
@@ -148,7 +150,7 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
     The count matters for shards: if every similar save had eight files `rank-N.pt`, then seven are too few.
     """
     # A finished save lacks nothing. One from a background thread may spread over steps, and so cannot be judged.
-    if save.finished or not save.is_foreground:
+    if save.finished or not save.is_foreground or not save.is_fully_recorded:
         return Counter()
 
     own_patterns = _patterns(save.layout)

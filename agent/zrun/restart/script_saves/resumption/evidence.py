@@ -41,6 +41,8 @@ class ResumeEvidence:
         When the script replaces or deletes a file, the tracker drops it from here, but not from `checkpoints`.
         """
         self._name_patterns = {saves.pattern(path.name) for path in self.checkpoints}
+        self._replaceable_saves = {file.save for file in earlier.values() if file.may_be_replaced}
+        """The saves whose files may hold a later one, which zrun has not seen."""
         self._saves_read: set[SaveId | None] = set()
         """The saves that this process has read.
 
@@ -114,6 +116,11 @@ class ResumeEvidence:
         """Return the saves that were read, each with one of its files."""
         return {history.save_of(entry): entry.get("path", "") for entry in self._reads_of_attempt()}
 
+    def has_read_replaceable_file(self) -> bool:
+        """Return whether any rank has read a checkpoint that may be newer than the ledger says."""
+        files = (self.checkpoints.get(Path(entry.get("path", ""))) for entry in self._reads_of_attempt())
+        return any(file.may_be_replaced for file in files if file is not None)
+
     def newest_step_read(self) -> int | None:
         """Return the step of the newest save that was read, or None if the nodes could disagree about it."""
         step: int = max((entry.get("saved_step", 0) for entry in self._reads_of_attempt()), default=0)
@@ -148,8 +155,8 @@ class ResumeEvidence:
     def describe_resume(self, source: str, save_ids: list[SaveId], *, by_zrun: bool, after_warm_up: bool) -> Resume:
         """Return a resume from one of these saves, with the references that the verifier can compare it with."""
         # If several trainings ran at once, their SaveIds coincide, so a reference may be another training's. The
-        # weights are then compared with none.
-        if self._handover.has_mixed_saves:
+        # weights are then compared with none, nor are they with a save that may have been replaced.
+        if self._handover.has_mixed_saves or not self._replaceable_saves.isdisjoint(save_ids):
             save_ids = []
         candidates = {save: reference for save in save_ids if (reference := self.references.read(save))}
         shared = all(self._handover.is_shared(save.attempt) for save in candidates)
