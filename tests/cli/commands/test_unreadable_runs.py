@@ -57,8 +57,15 @@ def test_it_stays_registered_through_a_compaction(other_run, monkeypatch):
 
 def test_nothing_is_deleted_that_it_may_need_once_its_storage_is_back(other_run, capsys, code):
     assert main(["rm", "--yes", OTHER]) == 1
-    assert os.strerror(code) in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert f"{LOST} cannot be read ({os.strerror(code)})" in message
     assert other_run.root.exists()
+
+    path = registry.registry_path()
+    assert f"delete its lines from {path}" in message
+    path.write_text("".join(line for line in path.read_text().splitlines(keepends=True) if LOST not in line))
+    assert main(["rm", "--yes", OTHER]) == 0
+    assert not other_run.root.exists()
 
 
 def test_a_colleagues_job_is_left_to_its_coordinator(tmp_path, monkeypatch):

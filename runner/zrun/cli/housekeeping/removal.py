@@ -19,6 +19,7 @@ from zrun.client import registry, slurm_queue, unlisted_runs
 from zrun.client.lookup import coordinator_responds
 from zrun.client.stored import read_spec, read_state
 from zrun.core import split_runs
+from zrun.core.errors import ZrunError
 from zrun.core.host.procfs import read_proc
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
@@ -116,8 +117,19 @@ def _resolve(place: StoragePath) -> StoragePath:
 
 
 def list_registered_runs() -> list[RunFolder]:
-    """Raises OSError if one cannot be read, since it may need the checkpoints that are about to be deleted."""
-    return [RunFolder(entry.folder) for entry in registry.list_runs() if reads.is_folder(entry.folder)]
+    """Raises ZrunError if one cannot be read, since it may need the checkpoints that are about to be deleted."""
+    folders = []
+    for entry in registry.list_runs():
+        try:
+            if reads.is_folder(entry.folder):
+                folders.append(RunFolder(entry.folder))
+        except OSError as error:
+            raise ZrunError(
+                f"nothing was deleted: the run {entry.folder} cannot be read ({error.strerror}), and may need "
+                "another run's checkpoints",
+                f"try again later. If that run is lost for good, delete its lines from {registry.registry_path()}",
+            ) from error
+    return folders
 
 
 def list_unregistered_runs() -> list[RunFolder]:
