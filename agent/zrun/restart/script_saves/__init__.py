@@ -6,7 +6,7 @@ the files that the ranks write between two steps.
     hooks.py, native_files.py   turn file operations into the events of file_events.py
     contents.py                 tells whether a saved value has weights and an optimizer's state
     tracker.py                  passes the events to the other parts; start here
-    tracking_end.py             tells later attempts that an error has ended the tracking
+    tracking_guard.py           records that an error has made it miss an event, and missed_files.py makes up for that
     recording/                  records the saves, and preserves those that a restart would destroy
     announcements/              tells the agent when a save is complete
     latest.py                   finds the newest complete save of the earlier attempts

@@ -6,7 +6,7 @@ them. Writers and readers in native code (torch.save, safetensors) are reported 
 The *tracker* records the script's saves in the ledger, and protects earlier saves. This module also creates the
 process's one tracker, and has the functions through which other code reaches it. They call it under `tracker.guard`,
 which turns an error of zrun's into a warning, and `tracker.paused()`, which keeps zrun's own file operations from being
-reported. An error ends the tracking for good, so a file operation's lookups are retried.
+reported. An error leaves the operation unrecorded, so its lookups are retried.
 """
 
 import os
@@ -31,6 +31,7 @@ from zrun.restart.script_saves.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.script_saves.tracking_guard import warn_of_earlier_end
 from zrun.restart.verify.resume import Reload
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.errors import failed_writes
@@ -98,6 +99,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
     extras.file_listeners = tracker.listeners
 
     if not rank.is_spawned_worker:  # for a worker that the script has spawned, its rank has done this
+        warn_of_earlier_end(rank, tracker.entries)
         with Guard("the search for a save that was cut off", rank.warn):
             _repair_earlier_output(tracker)
             tracker.drop_destroyed_files()

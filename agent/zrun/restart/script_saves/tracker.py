@@ -32,7 +32,7 @@ from zrun.restart.script_saves.recording.uncounted_saves import UncountedSaves
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence
 from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.restart.script_saves.save_to_pass import SaveToPass
-from zrun.restart.script_saves.tracking_end import TrackingEnd
+from zrun.restart.script_saves.tracking_guard import TrackingGuard
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
@@ -63,7 +63,7 @@ class Tracker:
     def __init__(self, rank: RankContext, ledger: Ledger, run_dir: Path) -> None:
         self.rank = rank
         self.ledger = ledger
-        self.guard = Guard("checkpoint tracking", TrackingEnd(rank, ledger, self.paused).record)
+        self.guard = TrackingGuard(rank, ledger, paused=self.paused, is_decided=self._is_resume_decided)
         self.entries = held_files.without_undone(ledger.read_earlier_attempts())
         """The ledger's entries of the earlier attempts, without the file operations that zrun has undone since."""
         with Guard("the check of the save in the script's cleanup", rank.warn):
@@ -248,6 +248,9 @@ class Tracker:
                 file.kind is Kind.STATE and not file_types.is_temporary(path) and file_types.is_complete(path)
                 for path, file in reversed(self.resumption.checkpoints.items())
             )
+
+    def _is_resume_decided(self) -> bool:
+        return self.resumption.has_taken_step and not self.resumption.may_warm_up
 
     def _has_loaded(self) -> bool | None:
         """Return whether this attempt has loaded the state of an earlier one, or None if that is unknown."""

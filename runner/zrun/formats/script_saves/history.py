@@ -26,8 +26,8 @@ EARLY_FOLDER: Final = "made-early"
 """A ledger event: the folder `path` was made after that many backward `passes`, but before any step."""
 EARLY_SAVES_CUT: Final = "early-saves-cut"
 """A ledger event: the rank has written too many files before any step, so its further ones are not recorded."""
-TRACKING_ENDED: Final = "tracking-ended"
-"""A ledger event: after `step` steps, an error has ended the rank's record of file operations for this attempt."""
+MISSED: Final = "missed"
+"""A ledger event: after `step` steps, the rank has failed to record a file operation, or all of them `until_end`."""
 CACHED_PATHS: Final = 1 << 14
 """A script may rewrite thousands of files in each save, so what is derived from a path alone is cached."""
 
@@ -56,7 +56,7 @@ class SavedFile:
     holds: Holds | None = None
     """None if zrun has not seen its contents."""
     may_be_replaced: bool = False
-    """The rank's tracking has ended since, so the file may now be that of a later save."""
+    """The rank has missed a file operation since, so the file may now be that of a later save."""
 
 
 Files = dict[Path, SavedFile]
@@ -93,7 +93,7 @@ def existing_saved_files(entries: Sequence[Entry]) -> Files:
                     last_writes[entry["target"]] = write
             case "removed":
                 last_writes.pop(entry["path"], None)
-            case event if event == TRACKING_ENDED:
+            case event if event == MISSED:
                 for name, write in last_writes.items():
                     if write["rank"] == entry["rank"]:
                         last_writes[name] = write | {"may_be_replaced": True}

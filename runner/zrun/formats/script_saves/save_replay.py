@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.formats.script_saves.file_types import Holds, Kind
-from zrun.formats.script_saves.history import EARLY_FOLDER, EARLY_SAVES_CUT, TRACKING_ENDED, SaveId, path_of, save_of
+from zrun.formats.script_saves.history import EARLY_FOLDER, EARLY_SAVES_CUT, MISSED, SaveId, path_of, save_of
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.saves import OCCASIONAL, FileRoles, Save
 
@@ -36,6 +36,9 @@ def replay_saves(entries: Sequence[Entry]) -> list[Save]:
     replay = _Replay(world_sizes)
     for entry in entries:
         replay.apply(entry)
+    for entry in entries:
+        if entry["event"] == MISSED and (save := replay.saves.get(SaveId(entry["attempt"], entry["step"]))):
+            save.is_fully_recorded = False
     return sorted(replay.saves.values(), key=lambda save: save.id)
 
 
@@ -113,7 +116,6 @@ class _Replay:
         """Made when a save first loses a file, and dropped if it is outdated."""
         self._loaded: dict[int, dict[Path, SaveId | None]] = {}
         """attempt -> each file that it has resumed from -> that file's save. Kept until its first step."""
-        self._partly_tracked_attempts: set[int] = set()
 
     def apply(self, entry: Entry) -> None:
         # This is the id of the save to which the operation would belong. No such save need exist.
@@ -134,16 +136,11 @@ class _Replay:
                 self._loaded.pop(current.attempt, None)
             case "continued" if current in self.saves:
                 self.saves[current].continued_ranks.add(entry["rank"])
-            case event if event == TRACKING_ENDED:
-                self._partly_tracked_attempts.add(current.attempt)
-                if current in self.saves:
-                    self.saves[current].is_fully_recorded = False
 
     def _add(self, entry: Entry, current: SaveId) -> None:
         """Add a file that was written, or a folder that was made, to the save of the current step."""
         if (save := self.saves.get(current)) is None:
             save = Save(current, world_size=self._world_sizes.get(current.attempt))
-            save.is_fully_recorded = current.attempt not in self._partly_tracked_attempts
             self.saves[current] = save
         self._state_files.pop(save, None)
         save.writer_ranks.add(entry["rank"])

@@ -59,7 +59,7 @@ class Save:
     is_foreground: bool = True
     """The training thread has written it or called `dcp.async_save`, so all of it belongs to one step."""
     is_fully_recorded: bool = True
-    """False if a rank's tracking has ended during or before it, so that it may have further files."""
+    """False if a rank has missed a file operation after that step, so that the save may have further files."""
     lost_files: set[Path] = field(default_factory=set)
     """The state files that a later operation has replaced or removed."""
 
@@ -134,8 +134,12 @@ class FileRoles:
 
 def find_missing_file(save: Save, saves: Sequence[Save]) -> str | None:
     """Return the name of a file that all similar finished saves had, and that an unfinished save lacks."""
-    lacking = _required(save, saves) - _patterns(save.layout)
-    return next((Path(file_pattern).name for file_pattern in sorted(lacking)), None)
+    return next((Path(file_pattern).name for file_pattern in sorted(find_missing_patterns(save, saves))), None)
+
+
+def find_missing_patterns(save: Save, saves: Sequence[Save]) -> Counter[str]:
+    """Count those files by pattern."""
+    return _required(save, saves) - _patterns(save.layout)
 
 
 def extra_files(save: Save, saves: Sequence[Save]) -> list[Path]:
@@ -149,8 +153,8 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
 
     The count matters for shards: if every similar save had eight files `rank-N.pt`, then seven are too few.
     """
-    # A finished save lacks nothing. One from a background thread may spread over steps, and so cannot be judged.
-    if save.finished or not save.is_foreground or not save.is_fully_recorded:
+    # One from a background thread may spread over steps, and so cannot be judged.
+    if _is_known_to_be_whole(save) or not save.is_foreground:
         return Counter()
 
     own_patterns = _patterns(save.layout)
@@ -158,7 +162,7 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
     required: Counter[str] | None = None
     for other in saves:
         # With another number of ranks, a complete save may have another number of shards.
-        is_comparable = other.finished and other.is_foreground and other.world_size == save.world_size
+        is_comparable = _is_known_to_be_whole(other) and other.is_foreground and other.world_size == save.world_size
         if not is_comparable:
             continue
         other_patterns = _patterns(set(filterfalse(FileRoles(other).is_side_file, other.layout)))
@@ -167,6 +171,11 @@ def _required(save: Save, saves: Sequence[Save]) -> Counter[str]:
             # For Counters, `&` keeps the smaller count of each pattern.
             required = other_patterns if required is None else required & other_patterns
     return required or Counter()
+
+
+def _is_known_to_be_whole(save: Save) -> bool:
+    """A script may catch the storage error that has kept zrun from recording a file, and train on without that file."""
+    return save.finished and save.is_fully_recorded
 
 
 def _patterns(paths: set[Path]) -> Counter[str]:

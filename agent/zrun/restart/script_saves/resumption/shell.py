@@ -360,7 +360,7 @@ class Resumption:
     def _continue_unchecked(self) -> None:
         """Continue the step count from the save that was read, although its weights cannot be verified."""
         if self._evidence.has_read_replaceable_file():
-            self._report_unknown_step("zrun's checkpoint tracking had ended early, and the script may have saved since")
+            self._report_unknown_step("the script may have replaced its checkpoint while zrun could not track it")
             return
         step = self._evidence.newest_step_read()
         if step is not None:
