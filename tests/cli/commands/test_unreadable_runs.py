@@ -5,8 +5,10 @@ import json
 import os
 
 import pytest
+import structlog
 from tests.support.failing_lookups import fail_folder
 
+from zrun.cli.dashboard.catalog import RunCatalog
 from zrun.cli.main import main
 from zrun.client import lookup, registry
 
@@ -34,6 +36,15 @@ def test_the_list_says_why_it_has_no_state(capsys, code):
     other, lost = json.loads(capsys.readouterr().out)
     assert (other["state"], lost["state"]) == ("FAILED", "UNKNOWN")
     assert os.strerror(code) in lost["reason"]
+
+
+@pytest.mark.usefixtures("other_run")
+def test_the_dashboard_lists_it_too(code):
+    catalog = RunCatalog(None, structlog.get_logger())
+    other, lost = catalog.summaries(0, 10)["jobs"]
+    assert (other["state"], lost["state"]) == ("FAILED", "UNKNOWN")
+    assert os.strerror(code) in lost["reason"]
+    assert [job["job"] for job in catalog.summaries(0, 10, "failed")["jobs"]] == [OTHER]
 
 
 @pytest.mark.usefixtures("other_run")
@@ -66,6 +77,14 @@ def test_nothing_is_deleted_that_it_may_need_once_its_storage_is_back(other_run,
     path.write_text("".join(line for line in path.read_text().splitlines(keepends=True) if LOST not in line))
     assert main(["rm", "--yes", OTHER]) == 0
     assert not other_run.root.exists()
+
+
+def test_nothing_is_deleted_if_only_its_files_cannot_be_read(make_run, monkeypatch, capsys, code):
+    fail_folder(monkeypatch, make_run(LOST, state="FAILED").root, code)
+    other_run = make_run(OTHER, state="FAILED")
+    assert main(["rm", "--yes", OTHER]) == 1
+    assert f"{LOST} cannot be read" in capsys.readouterr().err
+    assert other_run.root.exists()
 
 
 def test_a_colleagues_job_is_left_to_its_coordinator(tmp_path, monkeypatch):

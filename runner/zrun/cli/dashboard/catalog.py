@@ -151,7 +151,7 @@ class RunCatalog:
 def _status(target: Target) -> StatusView:
     try:
         return as_shown(target.status())
-    except ZrunError as error:
+    except (ZrunError, OSError) as error:
         return decode_status({"state": "UNKNOWN", "reason": str(error)})
 
 

@@ -11,6 +11,7 @@ spared if `zrun ckpt pin` has *pinned* it, or if it has *added files*, which zru
 import errno
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -123,6 +124,8 @@ def list_registered_runs() -> list[RunFolder]:
         try:
             if reads.is_folder(entry.folder):
                 folders.append(RunFolder(entry.folder))
+                with suppress(FileNotFoundError):  # `read_spec` would take an unreadable file for an empty one
+                    folders[-1].spec_json.read_bytes()
         except OSError as error:
             raise ZrunError(
                 f"nothing was deleted: the run {entry.folder} cannot be read ({error.strerror}), and may need "
