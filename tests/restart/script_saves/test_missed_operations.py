@@ -74,19 +74,19 @@ def test_a_replaced_checkpoint_is_not_taken_for_the_recorded_one(start, capsys, 
     first.train(2)
 
     second = start(2).load().train(3)
-    assert second.outcome == ([], [], [])
-    assert "The resume's step is unknown and unchecked" in capsys.readouterr().err
+    assert second.outcome == ([5], [], [])
+    assert "The resume is unchecked, and its step may be higher than 5" in capsys.readouterr().err
     second.save().train()
-    assert start(3).load().train().outcome == ([3], [True], [])
+    assert start(3).load().train().outcome == ([8], [True], [])
 
 
-def test_a_checkpoint_that_zrun_passes_does_not_end_the_job(start, error):
+def test_a_checkpoint_that_zrun_chooses_for_a_framework_does_not_end_the_job(start, error):
     first = start(1).train(5).save().train(5)
     with failing_tracker(error):
         first.save()
     second = start(2)
     hooks.expect_resume("last.pt")
-    assert second.load().train(30).outcome == ([], [], [])
+    assert second.load().train(30).outcome == ([], [], [])  # a framework reports the step itself
 
 
 def test_a_later_attempt_may_replace_it_too(start, error):
@@ -94,7 +94,7 @@ def test_a_later_attempt_may_replace_it_too(start, error):
     second = start(2).load().train(5)
     with failing_tracker(error):
         second.save()
-    assert start(3).load().train(3).outcome == ([], [], [])
+    assert start(3).load().train(3).outcome == ([5], [], [])
 
 
 def test_the_miss_is_recorded_once_the_storage_is_back(start, monkeypatch, error):
@@ -106,7 +106,7 @@ def test_the_miss_is_recorded_once_the_storage_is_back(start, monkeypatch, error
         outage.setattr(Ledger, "_write_once", fail)
         first.save()
     first.train(2)
-    assert start(2).load().train(3).outcome == ([], [], [])
+    assert start(2).load().train(3).outcome == ([5], [], [])
 
 
 @pytest.mark.parametrize(("without", "outcome"), [("", ([5], [True], [])), ("1.", ([5], [False], ["weights-differ"]))])

@@ -3,8 +3,8 @@
 After an error of the storage, the tracking goes on with the next operation. Any other error ends it for the attempt.
 
 Either way the ledger may be outdated: `last.pt` may hold step 200, though its entry says 100. A later attempt still
-passes the script that file. But it neither compares the weights with the recorded save, nor continues its count of
-steps. missed_files.py finds the files that the record of a save lacks.
+passes the script that file. But it does not compare the weights with the recorded save, and says that its count of
+steps may be too low. missed_files.py finds the files that the record of a save lacks.
 """
 
 import time
@@ -21,8 +21,8 @@ from zrun.watch.steps.training import training_of
 
 MAX_STORAGE_ERRORS: Final = 20
 """The next one ends the tracking. Each has held up the script for a retry, and a mount may be gone for good."""
-_RETRY_S: Final = 10.0
-"""Between tries to write the ledger, each of which may hold up the training while the storage fails."""
+_RETRY_SHARE: Final = 0.02
+"""The share of the training's time that tries to write the ledger may take while the storage fails."""
 
 
 class TrackingGuard(Guard):
@@ -70,9 +70,9 @@ class TrackingGuard(Guard):
                 self._rank.step_listeners.append(self._record_guard.wrap(self._retry))
 
     def _retry(self, _step: int) -> None:
-        if not self._ledger.is_written and time.monotonic() >= (self._retry_at or 0.0):
+        if not self._ledger.is_written and (began_at := time.monotonic()) >= (self._retry_at or 0.0):
             self._ledger.flush()
-            self._retry_at = time.monotonic() + _RETRY_S
+            self._retry_at = began_at + (time.monotonic() - began_at) / _RETRY_SHARE
 
 
 def warn_of_earlier_end(rank: RankContext, entries: list[Entry]) -> None:

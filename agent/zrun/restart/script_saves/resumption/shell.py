@@ -350,27 +350,29 @@ class Resumption:
             case actions.ReportStartOver(path, advice):
                 self._report_start_over(path, advice)
             case actions.ReportUnseenResume():
-                self._report_unknown_step(
-                    "the optimizer began with a loaded state, so the script has resumed, but from no file that zrun "
-                    "saw it save"
-                )
+                self._report_unseen_resume()
             case actions.Raise(error):
                 raise error
 
     def _continue_unchecked(self) -> None:
         """Continue the step count from the save that was read, although its weights cannot be verified."""
-        if self._evidence.has_read_replaceable_file():
-            self._report_unknown_step("the script may have replaced its checkpoint while zrun could not track it")
-            return
         step = self._evidence.newest_step_read()
-        if step is not None:
-            optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.has_taken_step)
+        if step is None:
+            return
+        optimizer_steps_of(self._rank).continue_from(step, after_warm_up=self.has_taken_step)
+        # The count continues all the same. One from 1 would hide this attempt's progress from the restart limits.
+        if self._rank.rank == 0 and self._evidence.has_read_replaceable_file():
+            self._rank.say(
+                "the script may have replaced its checkpoint while zrun could not track it. The resume is unchecked, "
+                f"and its step may be higher than {step}, from which zrun counts on"
+            )
 
-    def _report_unknown_step(self, reason: str) -> None:
+    def _report_unseen_resume(self) -> None:
         # A framework reports the step that it has loaded.
         if self._rank.rank == 0 and self._training.source is not StepSource.FRAMEWORK:
             self._rank.say(
-                f"{reason}. The resume's step is unknown and unchecked, and zrun counts this attempt's steps from 1"
+                "the optimizer began with a loaded state, so the script has resumed, but from no file that zrun saw it "
+                "save. The resume's step is unknown and unchecked, and zrun counts this attempt's steps from 1"
             )
 
     def _report_start_over(self, path: Path | str, advice: str) -> None:
