@@ -13,6 +13,7 @@ _DIFFERENT_IN_ANY_TWO_RUNS = {
     rb"\d{4}-\d\d-\d\d[ /]\d\d[:-]\d\d[:-]\d\d(,\d{3})?": b"<time>",
     rb"(?<=^logs/)[^/]+": b"<run>",  # below torchrun's --log-dir
     rb"/tmp\.\w{10}\b": b"/<mktemp>",
+    rb"'/mp-\w{8}'": b"<semaphore>",  # in Python's warning of one that a script has leaked
 }
 
 
