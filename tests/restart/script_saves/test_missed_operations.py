@@ -199,3 +199,16 @@ def test_a_later_save_that_a_kill_cuts_off_is_still_recognized(start):
     (warning,) = warnings_of(start(2))
     assert "the save after step 15 was cut off and lacks optimizer.pt" in warning
     assert hooks.installed_tracker().handover.newest.step == 10
+
+
+def test_the_load_of_a_save_whose_files_were_all_missed_is_a_resume(start):
+    first = start(1).train(5)
+    save_model(first, "folders", 5)
+    save_optimizer(first, "folders", 5)
+    first.train(5)
+    Path("step-10").mkdir()
+    with failing_tracker():
+        first.save("step-10/model.pt")
+        save_optimizer(first, "folders", 10)
+    first.train(2)
+    assert start(2).load("step-10/model.pt").train(30).outcome == ([10], [], [])

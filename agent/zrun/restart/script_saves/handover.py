@@ -24,7 +24,6 @@ from zrun.formats.script_saves.separate_saves import narrow_to_checkpoint
 from zrun.formats.script_saves.ultralytics_calls import replay_calls
 from zrun.restart.script_saves import cut_off_saves, latest, overwrites
 from zrun.restart.script_saves.latest import Checkpoint
-from zrun.restart.script_saves.missed_files import add_missed_files
 from zrun.restart.script_saves.options import resume_names
 from zrun.restart.script_saves.options.trial import OPTION_GIVEN_UP, OptionTrial
 from zrun.restart.script_saves.save_names import names_of
@@ -75,9 +74,7 @@ class Handover:
 
     @cached_property
     def earlier_saves(self) -> list[saves.Save]:
-        earlier_saves = replay_saves(self._entries)
-        reads.read_or_fail_attempt("the script's checkpoint", lambda: add_missed_files(earlier_saves))
-        return earlier_saves
+        return replay_saves(self._entries)
 
     @cached_property
     def newest(self) -> Checkpoint | None:

@@ -11,22 +11,28 @@ from typing import Final
 from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Kind
+from zrun.formats.script_saves.history import Files, SavedFile
 from zrun.formats.script_saves.saves import Save, find_missing_patterns, pattern
 
 _CHECKED_SAVES: Final = 8
 """A restart uses only the newest saves."""
 
 
-def add_missed_files(saves: Sequence[Save]) -> None:
-    """For each file that such a save lacks, add the first whole one that was written since. Raises OSError."""
+def add_missed_files(saves: Sequence[Save]) -> Files:
+    """For each file that such a save lacks, add the first whole one since, and return those. Raises OSError."""
+    added = {}
     for save in saves[-_CHECKED_SAVES:]:
         if save.is_fully_recorded or not (missing := find_missing_patterns(save, saves)):
             continue
         for path in _list_files_since(save):
             if missing[pattern(path)] > 0 and file_types.is_complete(path):
                 missing[pattern(path)] -= 1
+                kind = file_types.kind_of_name(path) or Kind.AUXILIARY
                 save.layout.add(path)
-                save.files[path] = file_types.kind_of_name(path) or Kind.AUXILIARY
+                save.files[path] = kind
+                rank = min(save.writer_ranks)
+                added[path] = SavedFile(save.id.attempt, rank, kind, step=save.id.step, may_be_replaced=True)
+    return added
 
 
 def _list_files_since(save: Save) -> list[Path]:

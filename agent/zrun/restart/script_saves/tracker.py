@@ -15,6 +15,7 @@ from pathlib import Path
 from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
@@ -24,6 +25,7 @@ from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.restart.script_saves.file_events import FileEvent, Operation, list_own_folders
 from zrun.restart.script_saves.handover import Handover
+from zrun.restart.script_saves.missed_files import add_missed_files
 from zrun.restart.script_saves.overwrites import OverwriteWarning
 from zrun.restart.script_saves.recording.backups import Backups
 from zrun.restart.script_saves.recording.operations import FileOperations
@@ -81,6 +83,9 @@ class Tracker:
         # The restart: giving the script its checkpoint, getting it through its set-up, and seeing whether it resumes.
         self.handover = Handover(rank, ledger, self.entries, self._backups.folder)
         """Passes a restarted script its checkpoint."""
+        if any(entry["event"] == history.MISSED for entry in self.entries):
+            add_files = partial(add_missed_files, self.handover.earlier_saves)
+            self.earlier_files |= reads.read_or_fail_attempt("the script's checkpoint", add_files)
         # The evidence is which checkpoints this process and the others have read.
         evidence = ResumeEvidence(rank, ledger, self.handover, self.earlier_files)
         self.earlier_output_handler = EarlierOutput(rank, ledger, self.entries, self.handover, evidence.checkpoints)
