@@ -7,13 +7,22 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from zrun.watch.objects.devices import bind_thread
+from zrun.watch.objects import devices
 
-RUNTIME = 'extern "C" { int mode; int hipThreadExchangeStreamCaptureMode(int* wanted) { mode = *wanted; return 0; } }'
+pytestmark = pytest.mark.system("g++")
+
+RUNTIME = """extern "C" {
+int mode, last_error;
+int hipThreadExchangeStreamCaptureMode(int* wanted) { mode = *wanted; return 0; }
+int hipEventQuery(long event) { return event == 1L << 40 ? 0 : last_error = 600; }
+int hipGetLastError() { return last_error = 0; }
+}"""
 
 
-@pytest.mark.system("g++")
-def test_a_runtime_with_only_a_versioned_name_is_found(tmp_path, monkeypatch):
+@pytest.fixture
+def read_variable(tmp_path, monkeypatch):
+    """Makes torch look like a ROCm build. `read_variable(name)` gives a variable of its runtime."""
+
     def build(name, source, *libraries):
         command = ["g++", "-shared", "-fPIC", "-o", tmp_path / name, "-xc++", "-", "-xnone", "-Wl,--no-as-needed"]
         subprocess.run([*command, *libraries], input=source, text=True, check=True)
@@ -24,5 +33,16 @@ def test_a_runtime_with_only_a_versioned_name_is_found(tmp_path, monkeypatch):
     monkeypatch.setattr(torch._C, "__file__", str(extension))
     monkeypatch.setattr(torch.version, "hip", "7.14")
     monkeypatch.setattr(torch, "get_device_module", Mock())
-    bind_thread(torch.device("cuda", 0))
-    assert ctypes.c_int.in_dll(ctypes.CDLL(str(runtime)), "mode").value == 2
+    monkeypatch.setattr(devices, "_driver_function", devices._driver_function.__wrapped__)
+    return lambda name: ctypes.c_int.in_dll(ctypes.CDLL(str(runtime)), name).value
+
+
+def test_a_runtime_with_only_a_versioned_name_is_found(read_variable):
+    devices.bind_thread(torch.device("cuda", 0))
+    assert read_variable("mode") == 2
+
+
+def test_a_pending_event_leaves_no_error_for_the_next_launch(read_variable):
+    assert devices.is_event_done(Mock(["cuda_event"], cuda_event=1 << 40))
+    assert not devices.is_event_done(Mock(["cuda_event"], cuda_event=2 << 40))
+    assert read_variable("last_error") == 0

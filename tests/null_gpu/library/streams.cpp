@@ -152,4 +152,11 @@ cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
   for (const Launch& launch : *(Graph*)executable) enqueue(stream, launch);
   return use_device();
 }
+
+// The driver's forms of these calls leave the runtime's last error alone.
+
+int cuEventQuery(cudaEvent_t event) {
+  const cudaError_t before = last_error, result = cudaEventQuery(event);
+  return last_error = before, result;
+}
 }

@@ -1,6 +1,10 @@
 """Waits for an accelerator, records events on it, and checks its communicators.
 
 These helpers avoid the calls of torch that would create a CUDA context on another rank's GPU.
+
+Any call to the driver can block for as long as a kernel is stuck: another kernel's first launch waits for the GPU while
+it holds the context's lock. Most of torch's calls keep the GIL meanwhile, which would stop the heartbeat and the abort.
+So zrun's threads ask the driver through ctypes, which releases it. torch does so only to record or destroy an event.
 """
 
 import ctypes
@@ -14,6 +18,8 @@ import torch.distributed as dist
 _HOST_TYPES: Final = ("cpu", "meta")
 _CAPTURE_MODE_RELAXED: Final = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED: the thread may call CUDA while another one captures a graph."""
+_NOT_READY: Final = 600
+"""CUDA_ERROR_NOT_READY, and hipErrorNotReady."""
 
 
 def accelerators(tensors: Iterable[torch.Tensor]) -> set[torch.device]:
@@ -46,6 +52,27 @@ def record_event(device: torch.device, event: Any = None) -> Any:
     return event
 
 
+def is_event_done(event: Any) -> bool:
+    """Like `event.query()`, for an event from `record_event`, but other threads run while the driver blocks."""
+    if handle := getattr(event, "cuda_event", None):
+        code = _driver_function("EventQuery")(ctypes.c_void_p(handle))
+        if code == _NOT_READY and torch.version.hip:
+            _driver_function("GetLastError")()  # or else the thread's next kernel launch would fail
+        if code in {0, _NOT_READY}:
+            return not code
+    return bool(event.query())  # another kind of device, or an error, which torch raises in its usual form
+
+
+@functools.cache
+def _driver_function(name: str) -> Any:
+    """Return a function of CUDA's driver or of HIP, by its name without the prefix `cu` or `hip`."""
+    if torch.version.hip:
+        # The runtime's file name varies, and the system may have a second one. A lookup in torch's own extension
+        # searches the libraries that it is linked with.
+        return getattr(ctypes.CDLL(torch._C.__file__), f"hip{name}")  # noqa: SLF001
+    return getattr(ctypes.CDLL("libcuda.so.1"), f"cu{name}")
+
+
 def bind_thread(device: torch.device) -> None:
     """Prepare one of zrun's threads for calls to the device.
 
@@ -54,13 +81,7 @@ def bind_thread(device: torch.device) -> None:
     torch.get_device_module(device).set_device(device.index)
     if device.type != "cuda":
         return
-    if torch.version.hip:
-        # The runtime's file name varies, and the system may have a second one. A lookup in torch's own extension
-        # searches the libraries that it is linked with.
-        set_capture_mode = ctypes.CDLL(torch._C.__file__).hipThreadExchangeStreamCaptureMode  # noqa: SLF001
-    else:
-        set_capture_mode = ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
-    if code := set_capture_mode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))):
+    if code := _driver_function("ThreadExchangeStreamCaptureMode")(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))):
         raise OSError(f"the driver refused to set the thread's capture mode (error {code})")
 
 
