@@ -124,7 +124,9 @@ class Stage:
         process.communicate(timeout=90)
         return process.returncode
 
-    def become(self, *flags: str) -> int:
+    def become(
+        self, *flags: str, arguments: tuple[str, ...] = ("train.py",), when_ready: Callable[[], object] | None = None
+    ) -> int:
         """The script, run by a standby that has imported everything before it became the rank."""
         ours, theirs = socket.socketpair()
         ours.send(b"hurry")
@@ -134,8 +136,10 @@ class Stage:
         theirs.close()
         with ours:
             assert (status := ours.recv(100)) == b"ready\n", status
+            if when_ready is not None:
+                when_ready()
             page = syscalls.anonymous_file("page")
-            os.write(page, json.dumps({"env": self.variables(0), "argv": ["train.py"]}).encode())
+            os.write(page, json.dumps({"env": self.variables(0), "argv": arguments}).encode())
             os.lseek(page, 0, os.SEEK_SET)
             socket.send_fds(ours, [b"go"], [page])
             os.close(page)

@@ -63,7 +63,7 @@ SET = "os.environ['LIBRARY_HOME'] = 'here'"
         ("import argparse", "import logging", [True, True]),
         (SET, "del os.environ['LIBRARY_HOME']", [True, True]),
         ("", SET, [True, True]),
-        ("import mine", "", [False, False]),
+        ("import mine", "", [False, False]),  # it looks at sys.modules
         ("", "import mine", [True, False]),
         ("", "sys.path.append('vendor')", [True, False]),
         ("", "sys.modules['flash_attn'] = None", [True, False]),
@@ -77,6 +77,124 @@ def test_a_standby_preloads_only_what_the_script_cannot_have_influenced(job, bef
     record = job.folder / "imports-0.json"
     assert "hf_unguessable" not in record.read_text()
     assert record.stat().st_mode & 0o777 == 0o600
+
+
+PROJECT = """
+import json
+STARTED = True
+{entry}
+import training
+print(json.dumps(training.report()))
+"""
+TRAINING = """
+import first
+{between}
+import second
+def report():
+    import logging, os, random, sys
+    return [[first.PRELOADED, second.PRELOADED], second.FOUND]
+first.LIMIT = "patched after the imports"
+"""
+SECOND = """
+import first, logging, random
+FOUND = [first.LIMIT, os.environ.get("MODE"), "vendor" in sys.path, logging.root.level, random.getstate()[1][1] == SEEDED]
+"""
+HELPERS = """
+import first
+def patch(function=None):
+    first.LIMIT = 2
+    return function
+if __name__ == "__main__":
+    patch()
+"""
+ORDINARY = """
+import helpers, logging
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+logger = logging.getLogger(__name__)
+try:
+    import absent
+except ImportError:
+    absent = None
+if TYPE_CHECKING:
+    import second
+@dataclass
+class Settings:
+    sizes: list = field(default_factory=list)
+"""
+
+
+def write_project(job: Stage, entry: str = "", between: str = "") -> None:
+    """The script imports a module of the project, which imports both libraries. The second looks at the first."""
+    (job.folder / "site-packages/first.py").write_text(f"{LIBRARY}LIMIT = 1")
+    seeded = "import random\nSEEDED = random.Random(7).getstate()[1][1]"
+    (job.folder / "site-packages/second.py").write_text(LIBRARY + seeded + SECOND)
+    job.script(HELPERS, "helpers.py")
+    job.script("import first\nfirst.LIMIT = 2", "patches.py")
+    job.script("import first\nfirst.LIMIT = 2\nimport absent", "failing.py")
+    job.script(TRAINING.format(between=between), "training.py")
+    job.script(PROJECT.format(entry=entry))
+
+
+@pytest.mark.parametrize(
+    ("entry", "between", "preloaded"),
+    [
+        ("", "", [True, True]),
+        ("", ORDINARY, [True, True]),
+        ("", "first.LIMIT = 2", [True, False]),
+        ("", "import patches", [True, False]),
+        ("", "try:\n    import failing\nexcept ImportError:\n    pass", [True, False]),
+        ("", "import helpers\nPATCHED = helpers.patch()", [True, False]),
+        ("", "import helpers\n@helpers.patch\ndef forward(): ...", [True, False]),
+        ("", "import os\nos.environ['MODE'] = 'offline'", [True, False]),
+        ("", "import sys\nsys.path.append('vendor')", [True, False]),
+        ("", "import random\nrandom.seed(7)", [True, False]),
+        ("", "import logging\nlogging.basicConfig(level=10)", [True, False]),
+        ("import helpers\nhelpers.patch()", "", [True, False]),
+        ("import first\nfirst.LIMIT = 2", "", [True, False]),
+    ],
+)
+def test_the_imports_of_a_projects_modules_are_preloaded_while_its_code_is_plain(job, entry, between, preloaded):
+    write_project(job, entry, between)
+    assert job.run("train.py") == 0, job.story()
+    assert job.become() == 0, job.story()
+    assert job.become() == 0, job.story()
+    cold, *restarts = map(json.loads, job.out().splitlines())
+    assert restarts == [[preloaded, cold[1]]] * 2
+    assert job.notes("warning") == []
+
+
+@pytest.mark.parametrize("is_standby_ready", [False, True])
+def test_a_patch_that_an_edit_adds_to_a_projects_module_comes_before_the_next_import(job, is_standby_ready):
+    def edit():
+        job.script(HELPERS + "patch()", "helpers.py")
+
+    write_project(job, between="import helpers")
+    assert job.run("train.py") == 0, job.story()
+    if not is_standby_ready:
+        edit()
+    assert job.become(when_ready=edit if is_standby_ready else None) == 0, job.story()
+    assert [json.loads(line)[1][0] for line in job.out().splitlines()] == [1, 2]
+
+
+def test_a_record_of_an_earlier_release_allows_no_imports_of_a_projects_modules(job):
+    write_project(job, entry="import first")
+    assert job.run("train.py") == 0, job.story()
+    record = json.loads((job.folder / "imports-0.json").read_text())
+    del record["executed"]
+    (job.folder / "imports-0.json").write_text(json.dumps(record))
+    assert job.become() == 0, job.story()
+    assert json.loads(job.out().splitlines()[-1])[0] == [True, False]
+
+
+def test_the_imports_of_a_package_that_runs_with_m_are_preloaded(job):
+    write_project(job)
+    (package := job.folder / "project").mkdir()
+    (package / "__init__.py").write_text("import first")
+    (job.folder / "train.py").rename(package / "train.py")
+    assert job.run("-m", "project.train") == 0, job.story()
+    assert job.become(arguments=("-m", "project.train")) == 0, job.story()
+    assert json.loads(job.out().splitlines()[-1])[0] == [True, True]
 
 
 def test_a_standby_without_a_head_start_leaves_the_imports_to_the_rank(job):

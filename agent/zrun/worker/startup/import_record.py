@@ -16,6 +16,7 @@ import re
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -31,6 +32,7 @@ from zrun.core.release import stamp
 from zrun.core.strings.redact import Redactor
 from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
+from zrun.worker.startup.own_code import Executed, OwnCodeTracker
 
 FILE: Final = "imports-{}.json"
 """The record's name in the node's directory. The placeholder is the local rank."""
@@ -69,15 +71,17 @@ class ImportRecord:
     """What zrun loaded to start the rank, and to instrument those imports."""
     variables: Variables | None = None
     """The changes to the environment up to the first step, without secrets. None if no step has completed."""
+    executed: list[list[Executed]] = field(default_factory=list)
+    """For each of the `imports`, the user's code that has run since the one before. Empty up to zrun 0.11."""
 
     @staticmethod
     def read(path: Path) -> "ImportRecord":
         """A missing or damaged file gives an empty record, and so does another user's."""
         try:
             stored = json.loads(read_own(path))
-            return ImportRecord(
-                [Import(**fields) for fields in stored["imports"]], stored["zrun_modules"], stored["variables"]
-            )
+            imports = [Import(**fields) for fields in stored["imports"]]
+            executed = [[Executed(*fields) for fields in files] for files in stored.get("executed", ())]
+            return ImportRecord(imports, stored["zrun_modules"], stored["variables"], executed)
         except (OSError, ValueError, TypeError, KeyError):
             return ImportRecord()
 
@@ -144,6 +148,8 @@ class _SeenImport(NamedTuple):
     outermost: Import
     nested: list[str]
     """The modules that it has imported in turn."""
+    executed: list[Executed]
+    """The user's code that has run since the previous outermost import."""
 
 
 class ImportRecorder:
@@ -157,6 +163,7 @@ class ImportRecorder:
         self._rank = rank
         self._path = path
         self._state = ProcessState(own_modules.script_dir())
+        self._own_code = OwnCodeTracker()
         self._imports: list[_SeenImport] = []
         self._zrun_modules = [name for name in sys.modules.copy() if name.startswith("zrun.")]
         self._written_count = 0
@@ -171,11 +178,11 @@ class ImportRecorder:
         self._path = Path(env.get(env.ATTEMPT_DIR)).with_name(self._path.name)
         self._written_count = 0
 
-    def find_spec(self, name: str, _path: object, _target: object = None) -> None:
+    def find_spec(self, name: str, path: Sequence[str] | None, _target: object = None) -> None:
         if not self._done:
-            self._record(name)
+            self._record(name, path)
 
-    def _record_import(self, name: str) -> None:
+    def _record_import(self, name: str, path: Sequence[str] | None) -> None:
         """File a module as zrun's own, as nested in the library import that is running, or as a new outermost one."""
         if name.startswith("zrun."):
             self._zrun_modules.append(name)
@@ -192,7 +199,8 @@ class ImportRecorder:
                 return
         if is_importing():
             with contextlib.suppress(FileNotFoundError):  # the working directory was removed
-                self._imports.append(_SeenImport(self._state.describe_before_import(name), nested=[]))
+                outermost = self._state.describe_before_import(name)
+                self._imports.append(_SeenImport(outermost, nested=[], executed=self._own_code.advance(name, path)))
 
     def poll(self, at_boundary: bool) -> None:
         """Write the record if it has grown, and for the last time once a step has completed.
@@ -217,7 +225,10 @@ class ImportRecorder:
     def _write(self) -> None:
         """Replace the file without an fsync, which would stall the thread."""
         imports = []
-        for outermost, nested in self._imports[:]:
+        executed = []
+        latest: dict[str, Executed] = {}
+        for outermost, nested, files in self._imports[:]:
+            latest |= {code.file: code for code in files}
             # A standby must get no secret, and must not import a library that in turn imports the user's code. The
             # record ends before such an import, so the restarted script does that one and all later ones itself.
             has_secret = without_secrets(outermost.variables) != outermost.variables
@@ -226,9 +237,11 @@ class ImportRecorder:
             # The user's own module is merely skipped. The libraries that it imports count as outermost ones.
             if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(outermost.package):
                 imports.append(outermost)
+                executed.append([*latest.values()])
+                latest = {}
 
         final_variables = without_secrets(self._state.variables()) if self._done else None
-        record = ImportRecord(imports, [*self._zrun_modules], final_variables)
+        record = ImportRecord(imports, [*self._zrun_modules], final_variables, executed)
         atomic_files.write_bytes(self._path, json.dumps(stamp(asdict(record))).encode(), durable=False)
 
 

@@ -2,7 +2,8 @@
 
 A library may look at its process while it is imported, for example at a variable that the script has just set. So a
 rank has recorded each of its imports, with the state of its process just before. The standby repeats an import only if
-it can offer the same state, and leaves the others to the script.
+it can offer the same state, and leaves the others to the script. own_code.py decides whether the user's modules may
+have changed a library in a way that the record cannot show.
 
 Once the standby has become a rank, hidden_imports.py keeps these modules from the script until it imports them.
 """
@@ -17,7 +18,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.watch.rank.context import RankContext
-from zrun.worker.startup import seeds
+from zrun.worker.startup import own_code, seeds
 from zrun.worker.startup.hidden_imports import HiddenImports, ImportEffects
 from zrun.worker.startup.import_record import (
     Import,
@@ -63,6 +64,8 @@ class Preload:
         """The first import that was repeated, if any. The script must reach it in the recorded state."""
         self._effects = ImportEffects()
         """What the imports have read and changed in this process, apart from sys.modules."""
+        self._plain_code: set[own_code.Executed] = set()
+        """The user's code on whose being plain the imports rely."""
 
     def load(
         self, left_out: Collection[str], *, same_rank: bool, must_stop: Callable[[], bool] = lambda: False
@@ -77,7 +80,7 @@ class Preload:
         initial_path = [*sys.path]
         initial_finders = [*sys.meta_path]
 
-        self._import_libraries(record.imports, state, left_out, same_rank=same_rank, must_stop=must_stop)
+        self._import_libraries(record, state, left_out, same_rank=same_rank, must_stop=must_stop)
         if "torch" in sys.modules:
             self._import_zrun(record.zrun_modules)
 
@@ -97,7 +100,7 @@ class Preload:
 
     def _import_libraries(
         self,
-        imports: list[Import],
+        record: ImportRecord,
         state: ProcessState,
         left_out: Collection[str],
         *,
@@ -107,7 +110,8 @@ class Preload:
         """Repeat each import for which this process's `state` is like the recorded one."""
         initial_env = env.snapshot()
         has_skipped = False
-        for recorded in imports:
+        plain_count = self._count_plain_imports(record)
+        for index, recorded in enumerate(record.imports):
             if recorded.module in sys.modules:
                 continue
             if must_stop():
@@ -116,7 +120,7 @@ class Preload:
             if _ends_preloading(recorded, current, left_out, same_rank=same_rank):
                 return
 
-            if not _is_repeatable(recorded, current, left_out, same_rank=same_rank):
+            if not _is_repeatable(recorded, current, left_out, same_rank=same_rank, is_plain=index < plain_count):
                 has_skipped = True
             # Once a library is skipped, the later ones could notice its absence. Only torch's submodules go on.
             is_torch_submodule = recorded.package == "torch" and "torch" in sys.modules
@@ -127,6 +131,17 @@ class Preload:
             # An Import's `variables` are the changes to the environment so far. Undo ours, and apply the rank's.
             env.set_or_unset({name: initial_env.get(name) for name in current.variables} | recorded.variables)
             self._import(recorded.module, user_modules=recorded.own)
+
+    def _count_plain_imports(self, record: ImportRecord) -> int:
+        """Return how many of the imports come after nothing but plain code, if the user has modules at all."""
+        user_packages = {name for recorded in record.imports for name in recorded.own}
+        if not user_packages:
+            return 0
+        for count, files in enumerate(record.executed):
+            if not all(own_code.is_plain(code, user_packages) for code in files if code not in self._plain_code):
+                return count
+            self._plain_code.update(files)
+        return len(record.executed)
 
     def _import(self, name: str, user_modules: Collection[str] = ()) -> None:
         """Import a module, and note the variables that it reads and sets.
@@ -165,6 +180,10 @@ class Preload:
         if self._first_repeated is None:
             return False
 
+        # An edit may have added a patch. The new interpreter records the imports again.
+        if not all(code.is_current() for code in self._plain_code):
+            start_over()
+
         names = [name for name in sys.modules if name not in self._initial_modules and not is_standard(name)]
         modules = {name: sys.modules.pop(name) for name in names}
         self._effects.remove_from_sys()
@@ -182,8 +201,13 @@ def _ends_preloading(recorded: Import, current: Import, left_out: Collection[str
     return not same_rank and current.variables != recorded.variables  # the values may depend on the rank
 
 
-def _is_repeatable(recorded: Import, current: Import, left_out: Collection[str], *, same_rank: bool) -> bool:
-    """Whether the library would find here what it has found in the earlier attempt."""
+def _is_repeatable(
+    recorded: Import, current: Import, left_out: Collection[str], *, same_rank: bool, is_plain: bool
+) -> bool:
+    """Whether the library would find here what it has found in the earlier attempt.
+
+    `is_plain` says that the user's code has been plain up to this import.
+    """
     if recorded.package in left_out:
         return False
     if current.packages != recorded.packages:  # the rank had other libraries loaded at this point
@@ -193,7 +217,7 @@ def _is_repeatable(recorded: Import, current: Import, left_out: Collection[str],
     if any(name in sys.modules for name in user_modules):  # the standby has another module of that name
         return False
     # torch and NumPy are always safe. Another library may read the rank, or be patched by one of the user's modules.
-    return recorded.package in _SELF_CONTAINED or (same_rank and not user_modules)
+    return recorded.package in _SELF_CONTAINED or (same_rank and (is_plain or not user_modules))
 
 
 def _is_gpu_open() -> bool:
