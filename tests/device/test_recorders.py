@@ -53,11 +53,16 @@ def start(stage, script):
     return stage.launch("train.py")
 
 
+def reached(heartbeat):
+    status = heartbeat.read().device_status
+    return status and [position.sequence for position in status.positions]
+
+
 @pytest.mark.disables_hooks
 def test_captures_are_left_alone_and_errors_never_reach_the_script(make_stage, device_env):  # noqa: F811
     stage = make_stage(1, env=device_env)
     ranks, heartbeat = start(stage, CAPTURE_THEN_ERROR), stage.heartbeat()
-    until("a sample", lambda: (status := heartbeat.read().device_status) and status.positions[0].sequence == 1100)
+    until("a sample", lambda: reached(heartbeat) == [1100])
     (stage.folder / "sampled").touch()
     until("no sample during the capture", lambda: heartbeat.read().device_status is None)
     (stage.folder / "withdrawn").touch()

@@ -36,6 +36,18 @@ def busy(seconds):
     torch.cuda._sleep(int(seconds * _CYCLES_PER_S))
 
 
+def first_launch():
+    """Wait for the device as a kernel's first launch does: without the GIL, but blocking all other calls to CUDA."""
+    _LIBRARY.null_gpu_first_launch()
+
+
+def blocking_stream():
+    """A stream that synchronizes with the default one, as those of other libraries may."""
+    handle = ctypes.c_void_p()
+    _LIBRARY.cudaStreamCreateWithFlags(ctypes.byref(handle), 0)
+    return torch.cuda.ExternalStream(handle.value)
+
+
 def ecc_error():
     """From now on, every CUDA call of this process fails."""
     _LIBRARY.null_gpu_fail(_CUDA_ERROR_ECC_UNCORRECTABLE)

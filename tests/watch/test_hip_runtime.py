@@ -12,7 +12,8 @@ from zrun.watch.objects import devices
 pytestmark = pytest.mark.system("g++")
 
 RUNTIME = """extern "C" {
-int mode, last_error;
+int mode, device, last_error;
+int hipSetDevice(int index) { device = index; return 0; }
 int hipThreadExchangeStreamCaptureMode(int* wanted) { mode = *wanted; return 0; }
 int hipEventQuery(long event) { return event == 1L << 40 ? 0 : last_error = 600; }
 int hipGetLastError() { return last_error = 0; }
@@ -32,14 +33,13 @@ def read_variable(tmp_path, monkeypatch):
     extension = build("_C.so", "", build("libtorch_hip.so", "", runtime))
     monkeypatch.setattr(torch._C, "__file__", str(extension))
     monkeypatch.setattr(torch.version, "hip", "7.14")
-    monkeypatch.setattr(torch, "get_device_module", Mock())
     monkeypatch.setattr(devices, "_driver_function", devices._driver_function.__wrapped__)
     return lambda name: ctypes.c_int.in_dll(ctypes.CDLL(str(runtime)), name).value
 
 
 def test_a_runtime_with_only_a_versioned_name_is_found(read_variable):
-    devices.bind_thread(torch.device("cuda", 0))
-    assert read_variable("mode") == 2
+    devices.bind_thread(torch.device("cuda", 3))
+    assert (read_variable("mode"), read_variable("device")) == (2, 3)
 
 
 def test_a_pending_event_leaves_no_error_for_the_next_launch(read_variable):

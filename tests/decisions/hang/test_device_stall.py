@@ -52,6 +52,24 @@ def test_devices_that_wait_in_another_pipeline_stage_neither_name_the_collective
     assert found.roll_call.startswith("2 of 8 ranks in all_to_all #41; the device of rank 5 is stuck before it")
 
 
+def judge_only_rank(positions):
+    flags = F.DEVICE_STALLED | F.ACTIVE
+    rows = {0: row(0, 60.0, flags, cpu_cores_used=1.0, state="R", collectives_entered=len(positions))}
+    [found] = HangDetector(Watchdog(step_s=5.0), 1).check_ranks(rows, 100.0, {}, {}, 0, None, {0: positions})
+    return found
+
+
+def test_a_device_without_collectives_is_stuck_by_itself():
+    found = judge_only_rank([])
+    assert (found.kind, found.collective, found.stall.activity) == ("device-stuck", None, "stuck")
+    assert found.roll_call.startswith("the device of rank 0 is stuck")
+
+
+def test_the_only_rank_is_not_connecting_long_after_its_one_barrier():
+    found = judge_only_rank([reached(1, "barrier", since=1)])
+    assert (found.stall.activity, found.is_unconnected) == ("stuck", False)
+
+
 def test_without_evidence_all_ranks_are_candidates():
     found, verdict = judge([reached(500)])
     assert (found.kind, found.busy, found.provable) == ("stalled-in-collective", False, False)

@@ -2,6 +2,7 @@
 #include <dlfcn.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "gpu.h"
 
@@ -24,6 +25,11 @@ extern "C" {
 
 void null_gpu_fail(int error) { state().sticky_error = cudaError_t(error); }
 void null_gpu_cut_link() { state().link_cut = true; }
+// A kernel's first launch loads its module, and for that waits for the device while it holds the driver's lock.
+void null_gpu_first_launch() {
+  Lock lock;
+  for (poll(); !is_drained(); poll()) usleep(2000);
+}
 long null_gpu_calls(const char* name) {
   Lock lock;
   return state().calls[name];
@@ -124,12 +130,23 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
   return cudaSuccess;
 }
 int cuInit(unsigned) { return initialize(), 0; }
+int cuDeviceGet(int* device, int index) { return *device = index, 0; }
 int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* active) {
+  Lock lock;
   return *flags = 0, *active = state().has_context[device], 0;
 }
-int cuDevicePrimaryCtxRetain(void** context, int) { return *context = &state(), 0; }
-int cuCtxGetCurrent(void** context) { return *context = &state(), 0; }
-int cuCtxSetCurrent(void*) { return 0; }
+// A context's handle is the address of its device's entry in `has_context`.
+int cuDevicePrimaryCtxRetain(bool** context, int device) {
+  const int previous = std::exchange(current_device, device);
+  use_device();
+  current_device = previous;
+  return *context = &state().has_context[device], 0;
+}
+int cuCtxGetCurrent(bool** context) { return *context = &state().has_context[current_device], 0; }
+int cuCtxSetCurrent(bool* context) {
+  count(__func__);
+  return current_device = context ? context - state().has_context : 0, 0;
+}
 int cuThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) { return std::swap(*mode, capture_mode), 0; }
 
 // cuBLAS

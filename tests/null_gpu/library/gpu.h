@@ -7,6 +7,7 @@
 #include <pthread.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <chrono>
 #include <cstdio>
 #include <cstdlib>
@@ -33,6 +34,7 @@ struct Stream {
   double delay_end = 0, delay_overrun = 0;
   std::deque<Operation> queue;
   Graph* capture = nullptr;
+  bool is_blocking = false;  // it synchronizes with the default stream, unlike torch's own streams
 };
 
 struct State {
@@ -132,8 +134,20 @@ inline cudaError_t forbid_during_capture(const char* call) {
   return fail(cudaErrorStreamCaptureUnsupported);
 }
 
+// The default stream cannot be used while a blocking stream is being captured.
+inline bool joins_capture(cudaStream_t id) {
+  Lock lock;
+  const auto is_captured = [](auto& entry) { return entry.second.is_blocking && entry.second.capture; };
+  return !id && state().captures && std::ranges::any_of(state().streams, is_captured);
+}
+
+inline bool is_drained() {
+  return std::ranges::all_of(state().streams, [](auto& entry) { return entry.second.queue.empty(); });
+}
+
 inline cudaError_t enqueue(cudaStream_t id, Launch launch) {
   Lock lock;
+  if (joins_capture(id)) return state().capture_invalidated = true, fail(cudaErrorStreamCaptureImplicit);
   Stream& stream = state().streams[id];
   if (stream.capture) {
     stream.capture->push_back(launch);

@@ -1,6 +1,4 @@
 // Streams, events and graphs.
-#include <algorithm>
-
 #include "gpu.h"
 
 using namespace null_gpu;
@@ -12,6 +10,12 @@ struct Recording {
   double time = 0;
   Graph* capture = nullptr;
 };
+
+// The driver's form of a call leaves the runtime's last error alone.
+int in_driver(std::function<cudaError_t()> call) {
+  const cudaError_t before = last_error, result = call();
+  return last_error = before, result;
+}
 }  // namespace
 
 struct CUevent_st {
@@ -20,8 +24,10 @@ struct CUevent_st {
 
 extern "C" {
 
-cudaError_t cudaStreamCreateWithFlags(cudaStream_t* stream, unsigned) {
+cudaError_t cudaStreamCreateWithFlags(cudaStream_t* stream, unsigned flags) {
+  Lock lock;
   *stream = (cudaStream_t) new int;
+  state().streams[*stream].is_blocking = !(flags & cudaStreamNonBlocking);
   return use_device();
 }
 
@@ -43,9 +49,7 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
 
 cudaError_t cudaDeviceSynchronize() {
   if (cudaError_t error = forbid_during_capture(__func__)) return error;
-  return wait_until([] {
-    return std::ranges::all_of(state().streams, [](auto& entry) { return entry.second.queue.empty(); });
-  });
+  return wait_until(is_drained);
 }
 
 // Events
@@ -130,6 +134,7 @@ cudaError_t cudaStreamEndCapture(cudaStream_t origin, cudaGraph_t* graph) {
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
   Lock lock;
+  if (joins_capture(stream)) return fail(cudaErrorStreamCaptureImplicit);
   *status = state().streams[stream].capture ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
   return cudaSuccess;
 }
@@ -153,10 +158,17 @@ cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
   return use_device();
 }
 
-// The driver's forms of these calls leave the runtime's last error alone.
+// The driver
 
 int cuEventQuery(cudaEvent_t event) {
-  const cudaError_t before = last_error, result = cudaEventQuery(event);
-  return last_error = before, result;
+  return in_driver([=] { return cudaEventQuery(event); });
+}
+
+int cuStreamQuery(cudaStream_t stream) {
+  return in_driver([=] { return cudaStreamQuery(stream); });
+}
+
+int cuStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
+  return in_driver([=] { return cudaStreamIsCapturing(stream, status); });
 }
 }

@@ -257,4 +257,4 @@ def _is_in_collective(worker: WorkerRecord) -> bool:
 def _is_waiting(worker: WorkerRecord) -> bool:
     """Whether the rank is in a collective, a send or a receive, or its GPU has stalled, as it does in one of those."""
     heartbeat = worker.heartbeat
-    return heartbeat is not None and (heartbeat.in_collective or heartbeat.device_stalled)
+    return heartbeat is not None and heartbeat.may_wait_in_collective

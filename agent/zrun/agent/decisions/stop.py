@@ -159,8 +159,7 @@ def _handlers_are_done(state: NodeState) -> bool:
 
 def _is_stuck_in_collective(worker: WorkerRecord, now: float) -> bool:
     heartbeat = worker.heartbeat
-    # On a GPU, the host may have left the collective while the device still waits in it.
-    if not heartbeat or not (heartbeat.in_collective or heartbeat.device_stalled):
+    if not heartbeat or not heartbeat.may_wait_in_collective:
         return False
     return now >= heartbeat.coll_entered_at + _WAIT_FOR_EXITED_PEER_S
 

@@ -22,7 +22,8 @@ _NCCL2_BUFFERS: Final = ("nccl", "nccl2", "nccl-lazy")
 class FlightDump:
     """Checks the heartbeat for the agent's request, and answers it with a file.
 
-    The dump runs on its own thread, because NCCL's queries the device and can block.
+    The dump runs on its own thread, because NCCL's queries the device and can block. It keeps the GIL meanwhile, so it
+    begins only once the driver answers.
     """
 
     def __init__(self, rank: RankContext, path: Path) -> None:
@@ -53,8 +54,16 @@ class FlightDump:
             return
         from zrun.watch.collectives import recorder
         from zrun.watch.device.threads import start_thread
+        from zrun.watch.objects.devices import wait_for_driver
 
-        self.thread = start_thread(self._guard, recorder.collective_device(), self._write)
+        device = recorder.collective_device()
+
+        def write() -> None:
+            if device is not None:
+                wait_for_driver(device)
+            self._write()
+
+        self.thread = start_thread(self._guard, device, write)
 
     def _write(self) -> None:
         atomic_files.write_bytes(self._path, json.dumps(_dump()).encode(), durable=False)

@@ -65,6 +65,7 @@ def _begin_again(rank: RankContext) -> None:
     recorder, monitor = _installed[0]
     rank.remove_poller(recorder.poll)
     rank.remove_poller(monitor.poll)
+    monitor.stop()
     recorder.begin(rank)
     _attach(recorder, rank)
 

@@ -5,6 +5,7 @@ the marker completes once the device could start the collective. Work objects ar
 none, and holding one keeps its tensors allocated.
 """
 
+import bisect
 import threading
 from collections import defaultdict, deque
 from dataclasses import dataclass, field, replace
@@ -13,7 +14,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.ipc.device_status import DevicePosition
-from zrun.watch.objects.devices import is_capturing, record_event
+from zrun.watch.objects.devices import current_stream, is_capturing, is_event_done, record_event
 
 _MAX_MARKERS: Final = 1024
 """Markers per group. CUDA's launch queue stops a host before it is this far ahead."""
@@ -63,7 +64,7 @@ class Markers:
 
         if device is None:
             return
-        stream = torch.accelerator.current_stream(device)
+        stream = current_stream(device)
         if is_capturing(stream):  # the event would become a part of a CUDA graph, and could not be queried
             return
 
@@ -94,7 +95,7 @@ class Markers:
             newest = group.newest
             markers = group.markers
             assert newest is not None
-            pending = next((marker for marker in markers if not marker.event.query()), None)
+            pending = _first_pending(markers)
             # Another thread may have a stream of its own, so its markers do not show that the training stands still.
             holds_up_training = not group.in_background
             if pending is None:
@@ -105,3 +106,17 @@ class Markers:
             else:
                 positions.append(pending.before._replace(pending=holds_up_training))
         return positions
+
+
+def _first_pending(markers: deque[_Marker]) -> _Marker | None:
+    """A stream completes its markers in order, so a few queries suffice. Each must win the GIL back from the script."""
+    by_stream: dict[Any, list[_Marker]] = defaultdict(list)
+    for marker in markers:
+        by_stream[marker.stream].append(marker)
+
+    pending = []
+    for queue in by_stream.values():
+        if not is_event_done(queue[-1].event):
+            index = bisect.bisect_left(queue, 1, hi=len(queue) - 1, key=lambda marker: not is_event_done(marker.event))
+            pending.append(queue[index])
+    return min(pending, key=lambda marker: marker.before.sequence, default=None)

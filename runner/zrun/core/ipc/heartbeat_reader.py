@@ -92,6 +92,11 @@ class HeartbeatState:
         return self.device_status is not None and self.device_status.is_stalled(self.watcher_ran_at)
 
     @property
+    def may_wait_in_collective(self) -> bool:
+        """Whether the training is inside a collective, or its stalled device may be, after the host has left it."""
+        return self.in_collective or (self.device_stalled and self.collectives_entered > 0)
+
+    @property
     def in_collective(self) -> bool:
         """Whether the training is inside a collective. Those in the background do not count."""
         return self.collectives_entered > self.collectives_finished and not self.has_left_newest_collective

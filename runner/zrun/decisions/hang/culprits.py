@@ -106,4 +106,7 @@ def _classify_uniform_stall(live_ranks: Sequence[ObservedRank], inside: bool) ->
         ops = {observed.row.coll_op for observed in live_ranks}
         # Different operations are a mismatch, unless one is a send or receive, whose two sides always differ.
         return "mismatched" if len(ops) > 1 and not ops & POINT_TO_POINT else "stalled-in-collective"
+    # A device that was never given a collective waits for no other.
+    if all(observed.device_stalled and not observed.row.collectives_entered for observed in live_ranks):
+        return "device-stuck"
     return "all-in-loader" if all(RowFlag.IN_LOADER in observed.row.flags for observed in live_ranks) else "all-stuck"

@@ -126,7 +126,7 @@ class Diagnosis:
         deadlock                    waits in group A     waits in group B       both
         all-in-loader, all-stuck    has left #16         has left #16           both
 
-    The checks add stopped, node-frozen, early-exit, slow and communicator-error. device_stall.py adds device-stuck.
+    The checks add stopped, node-frozen, early-exit, slow and communicator-error. A stalled GPU can be device-stuck.
     """
     culprits: Sequence[ObservedRank]
     waiting_ranks: Sequence[ObservedRank]

@@ -74,7 +74,7 @@ def describe_stall(
         phase=first.custom_phase_name or first.row.phase.label,
         before_steps=not any(RowFlag.STEPPING in observed.row.flags for observed in live_ranks),
         awaits_group=Wait.JOINS in context.deliberate_waits.values(),
-        in_first_collective=_are_connecting(diagnosis, live_ranks),
+        in_first_collective=_are_connecting(context, diagnosis, live_ranks),
         awaits_batch=any(RowFlag.IN_LOADER in observed.row.flags for observed in diagnosis.culprits),
         is_uninterruptible=activity is Activity.BLOCKED
         and not any(context.deliberate_waits.get(observed.rank) is Wait.BLOCKED for observed in diagnosis.culprits),
@@ -154,10 +154,13 @@ def _describe_background_waits(context: CheckContext, live_ranks: Sequence[Obser
     return waits
 
 
-def _are_connecting(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> bool:
+def _are_connecting(context: CheckContext, diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> bool:
     """Ranks connect in a group's first collective, or while they create it, as with gloo or a `device_id`."""
     if all(observed.joins_group for observed in live_ranks):
         return True
+    # A job's only rank may call one barrier, and then train without a collective.
+    if len(context.histories) == 1 and live_ranks[0].device_stalled and live_ranks[0].row.step:
+        return False
     return _do_all_wait(diagnosis, live_ranks) and any(map(_is_in_first_collective, diagnosis.culprits))
 
 

@@ -28,7 +28,7 @@ def build_failure(
     batch = None
     phase = None
     if heartbeat is not None:
-        if heartbeat.in_collective or heartbeat.device_stalled:
+        if heartbeat.may_wait_in_collective:
             collective = f"{heartbeat.coll_op} #{heartbeat.collectives_entered}"
         if heartbeat.batch is not None:
             batch = str(heartbeat.batch)

@@ -183,7 +183,7 @@ def _awaits_peers(worker: WorkerRecord) -> bool:
     heartbeat = worker.heartbeat
     if heartbeat is None:
         return False
-    if heartbeat.device_stalled or Flag.MEETING in heartbeat.flags:
+    if (heartbeat.device_stalled and heartbeat.collectives_entered) or Flag.MEETING in heartbeat.flags:
         return True
     # An exception may leave a collective pending, for which its block does not wait. So the rank itself has to tell.
     return Flag.AWAITS_PEERS in heartbeat.flags if worker.is_in_block else heartbeat.in_collective

@@ -1,0 +1,161 @@
+"""The monitor tells a stuck GPU from a healthy one, also without collectives, and never freezes the rank."""
+
+import time
+
+import pytest
+from tests.null_gpu import build
+from tests.null_gpu.conftest import BOTH_BACKENDS
+from tests.worker.conftest import make_stage  # noqa: F401 - a fixture
+from tests.worker.stage import until
+
+from zrun.core.ipc.heartbeat import Flag
+
+pytestmark = pytest.mark.timeout(900)
+
+PROLOGUE = """
+import os, pathlib, time, torch, torch.distributed as dist
+from tests.null_gpu import controls
+
+def pause(name, work=lambda: time.sleep(0.01)):
+    pathlib.Path(name).touch()
+    while os.path.exists(name):
+        work()
+"""
+
+HEALTHY = """
+pause("imported")
+assert not torch.cuda.is_initialized()
+os.environ["CUDA_VISIBLE_DEVICES"] = "2,3"
+torch.cuda.init()
+pause("initialized")
+assert (torch.cuda.device_count(), controls.contexts()) == (2, [])
+
+with torch.cuda.device(1):
+    model = torch.nn.Linear(8, 8).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    batch = torch.ones(8).cuda()
+
+    def step():
+        model(batch).sum().backward()
+        optimizer.step()
+
+    def generate():
+        for _ in range(10):
+            controls.busy(0.005)
+        batch.cpu()
+
+    def fork():
+        if not (child := os.fork()):
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        time.sleep(0.05)
+
+    step()
+    pause("computes on the host", lambda: sum(range(1000)))
+    pause("generates", generate)
+    pause("forks", fork)
+    for name, stream in [("captures", torch.cuda.Stream()), ("captures a blocking stream", controls.blocking_stream())]:
+        graph = torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph, stream=stream):
+            model(batch)
+            pause(name)
+        graph.replay()
+
+    # The monitor leaves a host that advances alone. Each of its samples begins by setting the context.
+    step()
+    time.sleep(0.3)
+    step()
+    queries = controls.calls("cuCtxSetCurrent")
+    for _ in range(300):
+        step()
+        time.sleep(0.005)
+    assert controls.calls("cuCtxSetCurrent") == queries > 0
+assert controls.contexts() == [1]
+"""
+
+STUCK_AT_FIRST_LAUNCH = """
+import threading
+from zrun.watch.rank import groups
+
+threading.Thread(target=lambda: (groups.aborted.wait(), pause("aborting")), daemon=True).start()
+dist.init_process_group("nccl")
+values = torch.ones(2).cuda()
+dist.all_reduce(values)
+pause("connected")
+controls.busy(3600)
+dist.all_reduce(values)
+controls.first_launch()
+"""
+
+
+@pytest.fixture
+def start(make_stage, null_gpu_env):  # noqa: F811
+    def start(script, **env):
+        stage = make_stage(1, env=null_gpu_env() | env)
+        stage.script(PROLOGUE + script)
+        return stage, stage.launch("train.py"), stage.heartbeat()
+
+    return start
+
+
+def await_pause(stage, ranks, name):
+    until(name, lambda: (stage.folder / name).exists() or ranks.poll() is not None, 200)
+    assert ranks.poll() is None, stage.story()
+
+
+def assert_beats(heartbeat):
+    """The watcher thread runs for another second."""
+    later = time.monotonic() + 1
+    until("the heartbeat", lambda: heartbeat.read().watcher_ran_at > later, 20)
+
+
+def assert_advances(heartbeat):
+    """The device finishes a probe that is recorded from now on."""
+    later = time.monotonic() + 1
+    until("a probe", lambda: (state := heartbeat.read()).device_status and state.device_status.pending_since > later)
+    until("no stall", lambda: not heartbeat.read().device_stalled)
+
+
+def test_a_healthy_job_without_collectives_is_left_alone(start):
+    stage, ranks, heartbeat = start(HEALTHY, NULL_GPU_COUNT="4")
+    watched = ["computes on the host", "generates", "forks", "captures"]
+    for name in ["imported", "initialized", *watched, "captures a blocking stream"]:
+        await_pause(stage, ranks, name)
+        if name in watched:
+            assert_advances(heartbeat)
+        else:
+            assert_beats(heartbeat)
+            until("no status", lambda: heartbeat.read().device_status is None)
+        (stage.folder / name).unlink()
+    assert ranks.wait() == 0, stage.story()
+    assert not stage.notes("warning")
+
+
+@pytest.mark.parametrize("wait", ["torch.cuda.synchronize()", "controls.first_launch()"])
+def test_a_stuck_kernel_shows_without_collectives(start, wait):
+    stage, ranks, heartbeat = start(f"torch.cuda.set_device(1)\npause('ready')\ncontrols.busy(3600)\n{wait}")
+    await_pause(stage, ranks, "ready")
+    (stage.folder / "ready").unlink()
+    until("the stall", lambda: heartbeat.read().device_stalled, 20)
+    assert_beats(heartbeat)
+    state = heartbeat.read()
+    assert state.device_stalled
+    assert not state.may_wait_in_collective
+    assert Flag.DEVICE_COLLECTIVES not in state.flags
+
+
+@BOTH_BACKENDS
+def test_the_heartbeat_and_the_abort_outlast_a_blocked_driver(start, torch_version):
+    stage, ranks, heartbeat = start(STUCK_AT_FIRST_LAUNCH)
+    await_pause(stage, ranks, "connected")
+    assert_advances(heartbeat)
+    (stage.folder / "connected").unlink()
+    until("the stall", lambda: (state := heartbeat.read()).device_stalled and state.collectives_entered == 2, 20)
+    heartbeat.request_flight_dump()
+    assert_beats(heartbeat)
+
+    heartbeat.request_abort()
+    await_pause(stage, ranks, "aborting")
+    assert_beats(heartbeat)
+    if torch_version == build.OLD_BACKEND:  # the new one first joins its watchdog, which the driver blocks
+        until("the abort", lambda: Flag.DEVICE_COLLECTIVES not in heartbeat.read().flags, 20)
