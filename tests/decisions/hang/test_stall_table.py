@@ -63,6 +63,12 @@ def wanted_end_s(kind, phase, job):
     return min(bare, 30 * MINUTE) - 1, min(bare, 30 * MINUTE) + 1
 
 
+@pytest.mark.parametrize("loop", ["plain", "trainer"])
+def test_one_gpu_may_take_minutes_for_its_queue_even_if_a_restart_is_cheap(loop):
+    assert StallingJob(loop, 1).train(20.0).stall("kernel", lasts_s=150.0).ended_s == NEVER
+    assert 170 <= StallingJob(loop, 1).train(20.0).stall("kernel").ended_s <= 180
+
+
 @pytest.mark.parametrize(("kind", "phase", "loop", "ranks"), CELLS)
 def test_a_stall_is_named_within_a_minute_and_ends_on_time(kind, phase, loop, ranks):
     job = job_in(phase, loop, ranks)

@@ -159,7 +159,7 @@ def _are_connecting(context: CheckContext, diagnosis: Diagnosis, live_ranks: Seq
     if all(observed.joins_group for observed in live_ranks):
         return True
     # A job's only rank may call one barrier, and then train without a collective.
-    if len(context.histories) == 1 and live_ranks[0].device_stalled and live_ranks[0].row.step:
+    if all(context.waits_for_own_kernels(observed) and observed.row.step for observed in live_ranks):
         return False
     return _do_all_wait(diagnosis, live_ranks) and any(map(_is_in_first_collective, diagnosis.culprits))
 

@@ -52,6 +52,10 @@ class CheckContext:
     gaps_s: float = 0.0
     """The attempt's time in gaps (gaps.py)."""
 
+    def waits_for_own_kernels(self, observed: ObservedRank) -> bool:
+        """Whether the rank's device is stalled, and has no peer to wait for."""
+        return observed.device_stalled and (len(self.histories) == 1 or not observed.row.collectives_entered)
+
 
 @dataclass(frozen=True, slots=True)
 class Suspicion:
@@ -163,7 +167,10 @@ def build_suspicion(
         # Whether a culprit may be stalled in the script's own code, such as a long evaluation. Even one that seems
         # unblocked is not, if it is in a meeting or in a blocking call.
         own_code=not context.uses_session
-        and any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits),
+        and (
+            any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits)
+            or all(map(context.waits_for_own_kernels, diagnosis.culprits))
+        ),
         sides=list(diagnosis.one_rank_per_side),
         waiters=list_waiters(diagnosis),
         stages=list(first.pipeline_stages),
