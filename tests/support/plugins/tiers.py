@@ -38,6 +38,7 @@ pytest_plugins = [
 ]
 pytest.register_assert_rewrite("tests.stories.checker", "tests.stories.events", "tests.stories.promises")
 pytest.register_assert_rewrite("tests.combinations.checks", "tests.combinations.starts", "tests.errors.checks")
+pytest.register_assert_rewrite("tests.gpu.checks")
 for area in Path(__file__).parents[1].iterdir():
     if area.is_dir() and area.name != "plugins":
         pytest.register_assert_rewrite(f"tests.support.{area.name}")
@@ -51,7 +52,12 @@ def pytest_addoption(parser):
     parser.addoption("--few-seeds", action="store_true", help="play a fifth of the simulations' seeds")
     parser.addoption("--kubernetes", action="store_true", help="run the tests that start a Kubernetes cluster")
     parser.addoption("--programs", action="store_true", help="run the tests that install public training programs")
-    parser.addoption("--gpu", action="store_true", help="run the device tests on CUDA and NCCL, not on the simulator")
+    parser.addoption("--gpu", action="store_true", help="run only the tests that need a real GPU")
+    parser.addoption("--gpu-logs", metavar="FOLDER", help="where --gpu keeps its jobs' logs; a new folder by default")
+    parser.addoption("--gpu-replay", action="store_true", help="start no job, and judge the logs in --gpu-logs")
+    parser.addoption("--gpu-ranks", type=int, help="how many ranks may work at a time; 1.5 for each core by default")
+    parser.addoption("--gpu-seconds", type=float, default=570, help="end the jobs of --gpu after this time")
+    parser.addoption("--gpu-set", action="append", default=[], metavar="a.b=c", help="a setting for all jobs of --gpu")
     parser.addoption("--shard", help="run only this shard of tests/tiers.toml, or `gate` for the tests of CI")
     parser.addoption("--soak", type=float, metavar="MINUTES", help="draw random stories for this long")
     parser.addoption("--seed", type=int, help="the seed of the first story of --soak")
@@ -129,6 +135,7 @@ def pytest_collection_modifyitems(config, items):
         keep(config, items, lambda item: not item.get_closest_marker("soak"))
     if not config.getoption("--programs"):
         keep(config, items, lambda item: not item.nodeid.startswith("tests/programs/"))
+    keep(config, items, lambda item: item.nodeid.startswith("tests/gpu/") == config.getoption("--gpu"))
     if not config.getoption("--kubernetes"):
         keep(config, items, lambda item: "kubernetes" not in item.fixturenames)
     if not Path("/sys/fs/cgroup/freezer").is_dir():  # that is chosen at boot, so nothing can install it
@@ -172,7 +179,7 @@ def pytest_terminal_summary(terminalreporter):
         for reason, count in Counter(reason for _, reason in _skipped).most_common():
             terminalreporter.line(f"{count:4} {reason}")
         terminalreporter.line("./tests/run --full runs those that start a process, and --system runs all of them")
-    elif _skipped:
+    elif _skipped and not terminalreporter.config.getoption("--gpu"):
         terminalreporter.section("skipped; ./tests/run --system runs these")
         for (path, reason), count in sorted(Counter(_skipped).items()):
             terminalreporter.line(f"{count:4} in {path}: {reason}")
