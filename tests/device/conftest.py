@@ -1,6 +1,6 @@
-"""Fixtures that run scripts on the test device: the simulator, or CUDA with NCCL under `pytest --gpu`.
+"""Fixtures that run scripts on the simulated device.
 
-Mark test modules `system("g++")`. A test that cannot run on real hardware also requests the `simulator_only` fixture.
+Mark test modules `system("g++")`.
 """
 
 import functools
@@ -20,26 +20,11 @@ TRAIN = SCRIPTS / "train.py"
 PYTHONPATH = os.pathsep.join(filter(None, [str(ROOT), str(starts.FOLDER), os.environ.get("PYTHONPATH")]))
 
 
-def pytest_collection_modifyitems(config, items):
-    if config.getoption("--gpu", default=False):
-        simulated = [item for item in items if "simulator_only" in getattr(item, "fixturenames", ())]
-        config.hook.pytest_deselected(items=simulated)
-        items[:] = [item for item in items if item not in simulated]
-
-
-@pytest.fixture
-def simulator_only():
-    """Deselects the test under --gpu."""
-
-
 @pytest.fixture(scope="session")
-def device_env(pytestconfig):
+def device_env():
     """The variables that a script needs to import tests.device.accelerator."""
-    gpu = pytestconfig.getoption("--gpu", default=False)
-    if not gpu:
-        simulator_build.build()
+    simulator_build.build()
     return {
-        "TEST_DEVICE": "cuda" if gpu else "sim",
         "TEST_BUILD_CACHE": str(simulator_build.CACHE),
         "PYTHONPATH": PYTHONPATH,
         "OMP_NUM_THREADS": "1",

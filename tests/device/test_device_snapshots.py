@@ -44,18 +44,15 @@ def overlapped(run_on_device):
     return cache(lambda: json.loads(run_on_device(SCRIPTS / "overlap.py")))
 
 
-@pytest.mark.usefixtures("simulator_only")
 def test_the_training_thread_runs_no_more_operators_for_a_snapshot_of_ten_times_the_tensors(overlapped):
     few, many = overlapped()["calls"]
     assert 0 < many <= few
 
 
-@pytest.mark.usefixtures("simulator_only")
 def test_memory_that_the_script_frees_before_the_copy_is_not_read(overlapped):
     assert overlapped()["freed"] == ["the memory of weight was freed before the optimizer's step", False]
 
 
-@pytest.mark.usefixtures("simulator_only")
 def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_written(overlapped):
     outcomes = overlapped()["outcomes"]
     assert (set(outcomes["training"]), outcomes["first"], outcomes["lent"]) == ({"exact"}, ["discarded"], ["exact"])
@@ -63,7 +60,6 @@ def test_an_overlapped_snapshot_is_exact_or_discarded_whenever_the_state_is_writ
     assert {one for found in outcomes.values() for one in found} == {"exact", "discarded"}
 
 
-@pytest.mark.usefixtures("simulator_only")
 @pytest.mark.disables_hooks  # snapshot-overlap, with the notice that is counted below
 def test_a_script_that_writes_its_weights_early_gets_one_notice_and_still_resumes_exactly(device_job, torchrun_weights):
     run = f"{TRAIN} --steps 20 --read-every 100 --decay-from 5"

@@ -28,8 +28,8 @@ FSDP = "--strategy fsdp"
         pytest.param(FSDP, "kernel link mismatch sleep stop", marks=pytest.mark.long),
     ],
 )
-def test_verdicts_and_recovery(device_job, torchrun_weights, pytestconfig, flags, faults):
-    faults = [fault for fault in faults.split() if fault != "link" or not pytestconfig.getoption("--gpu")]
+def test_verdicts_and_recovery(device_job, torchrun_weights, flags, faults):
+    faults = faults.split()
     job = device_job(
         f"{TRAIN} {flags} --at 6 --spacing 5 --fault {' '.join(faults)}",
         extra="watchdog: {step: 3s, patience: 1s}\n",

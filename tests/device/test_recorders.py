@@ -6,7 +6,7 @@ from tests.worker.stage import until
 
 from zrun.core.ipc.heartbeat import Flag
 
-pytestmark = [pytest.mark.system("g++"), pytest.mark.usefixtures("simulator_only")]
+pytestmark = pytest.mark.system("g++")
 
 PROLOGUE = """
 import os, pathlib, time, torch, torch.distributed as dist

@@ -44,7 +44,7 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "cold: its processes start as a user's do, and none is forked")
-    _state.allowed = fork_server.supported() and not config.getoption("--cold") and not config.getoption("--gpu")
+    _state.allowed = fork_server.supported() and not config.getoption("--cold")
 
 
 def pytest_collection_finish():
