@@ -31,7 +31,7 @@ _ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.st
 
 @dataclass(frozen=True)
 class Logs:
-    """What a job has left: `console.log`, the script's `records.jsonl`, the test's `notes.jsonl`, and `run/`."""
+    """What a job has left: `console.log`, the script's `records.log`, the test's `notes.jsonl`, and `run/`."""
 
     folder: Path
 
@@ -43,7 +43,7 @@ class Logs:
     def records(self, event, **wanted):
         """The script's records of this event, in order. See scripts/witness.py."""
         wanted["event"] = event
-        return [record for record in map(json.loads, self._lines("records.jsonl")) if wanted.items() <= record.items()]
+        return [record for record in map(json.loads, self._lines("records.log")) if wanted.items() <= record.items()]
 
     def note(self, **values):
         with (self.folder / "notes.jsonl").open("a") as file:
@@ -168,7 +168,7 @@ def open_job(logs, cancelled, project=SCRIPTS):
         own_variables = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{_ENVIRONMENT['PATH']}",
             "TEST_JOB": str(folder),  # `Job.end` finds the job's processes by this path
-            "TEST_RECORDS": str(logs.folder / "records.jsonl"),
+            "TEST_RECORDS": str(logs.folder / "records.log"),
             "TORCHINDUCTOR_CACHE_DIR": f"{scratch}/inductor",
             "TRITON_CACHE_DIR": f"{scratch}/triton",
             "XDG_STATE_HOME": f"{scratch}/state",

@@ -18,8 +18,8 @@ VOCABULARY = 512
 HEAD_WIDTH = 64
 RATE = 1e-3
 _FULL_SHARE = 0.95
-_FULL_TRAINING_BYTES = 7 << 29
-"""What the context and the training of the job that fills the GPU take."""
+_FULL_TRAINING_BYTES = 5 << 29
+"""What the job that fills the GPU takes for its training."""
 
 _parser = argparse.ArgumentParser(description=__doc__)
 _parser.add_argument("--steps", type=int, required=True)
