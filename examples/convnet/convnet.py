@@ -110,8 +110,11 @@ def main() -> None:
 
 def start() -> torch.device:
     """Initialize the process group and return this rank's device."""
-    if torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
-        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+    if torch.cuda.is_available():
+        if torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+            # NCCL lets ranks share a GPU only if it takes them for different hosts. That is slow, and only for a demo.
+            os.environ["NCCL_HOSTID"] = f"rank-{os.environ['RANK']}"
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
         torch.cuda.set_device(device)
     else:
         device = torch.device("cpu")

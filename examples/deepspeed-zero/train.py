@@ -18,9 +18,13 @@ def main():
     parser.add_argument("--steps", type=int, default=200)
     args = parser.parse_args()
 
-    use_gpus = torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    use_gpus = torch.cuda.is_available()
     if not use_gpus:
         os.environ["DS_ACCELERATOR"] = "cpu"
+    elif torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+        # NCCL lets ranks share a GPU only if it takes them for different hosts. That is slow, and only for a demo.
+        os.environ["NCCL_HOSTID"] = f"rank-{os.environ['RANK']}"
+        os.environ["LOCAL_RANK"] = str(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())  # DeepSpeed's GPU
     import deepspeed  # it reads that variable at its import
 
     if not use_gpus:

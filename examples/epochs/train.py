@@ -33,8 +33,11 @@ def update_average(ema: nn.Module, model: nn.Module, step: int) -> None:
 
 def main() -> None:
     device = torch.device("cpu")
-    if torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
-        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+    if torch.cuda.is_available():
+        if torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+            # NCCL lets ranks share a GPU only if it takes them for different hosts. That is slow, and only for a demo.
+            os.environ["NCCL_HOSTID"] = f"rank-{os.environ['RANK']}"
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     torch.manual_seed(0)

@@ -53,10 +53,13 @@ def evaluate(model: torch.nn.Module, tokens: torch.Tensor) -> float:
 def main() -> None:
     args = parse_args()
     device = torch.device("cpu")
-    if torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+    if torch.cuda.is_available():
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
         torch.use_deterministic_algorithms(True)
-        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+        if torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+            # NCCL lets ranks share a GPU only if it takes them for different hosts. That is slow, and only for a demo.
+            os.environ["NCCL_HOSTID"] = f"rank-{os.environ['RANK']}"
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     torch.manual_seed(dist.get_rank())  # for dropout and the order of the data, so that two runs end alike

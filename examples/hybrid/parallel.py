@@ -20,9 +20,12 @@ STRATEGIES = ("ddp", "zero1", "zero2", "zero3", "hsdp")
 
 
 def start() -> torch.device:
-    """Initialize the process group and return this rank's device, which is a GPU if each rank can have one."""
-    if torch.cuda.is_available() and torch.cuda.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
-        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+    """Initialize the process group and return this rank's device, which is a GPU if there is one."""
+    if torch.cuda.is_available():
+        if torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+            # NCCL lets ranks share a GPU only if it takes them for different hosts. That is slow, and only for a demo.
+            os.environ["NCCL_HOSTID"] = f"rank-{os.environ['RANK']}"
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
         torch.cuda.set_device(device)
     else:
         device = torch.device("cpu")
@@ -39,7 +42,7 @@ def why_no_gpus() -> str:
         torch.cuda.init()
     except (AssertionError, RuntimeError) as error:  # a CPU build of torch, or a driver that is too old for it
         return str(error)
-    return f"each rank needs a GPU of its own, and torch sees {torch.cuda.device_count()}"
+    return "torch sees no GPU"
 
 
 def spread(model: HybridLM, strategy: str, wrap: str, device: torch.device) -> nn.Module:

@@ -3,8 +3,10 @@
 #include <netinet/in.h>
 #include <poll.h>
 #include <sys/socket.h>
+#include <sys/un.h>
 
 #include <atomic>
+#include <random>
 #include <set>
 
 #include "gpu.h"
@@ -100,6 +102,10 @@ inline std::atomic<int> unfinished_operations = 0;
 inline void start_proxy() {
   static std::once_flag once;
   std::call_once(once, [] {
+    // The requests come through a socket in the abstract namespace. NCCL has one for each communicator.
+    sockaddr_un address{AF_UNIX};
+    snprintf(address.sun_path + 1, sizeof address.sun_path - 1, "tmp/nccl-socket-0-%x", std::random_device()());
+    bind(socket(AF_UNIX, SOCK_DGRAM, 0), (const sockaddr*)&address, sizeof address);
     for (int service = 0; service < 2; ++service) {
       std::thread([] {
         for (;;) ::poll(nullptr, 0, 500);
