@@ -1,16 +1,20 @@
 """Counts the GPUs and the ranks after an error that too few GPUs cause, since its message gives neither number."""
 
 import sys
+from typing import Final
 
 from zrun.core import env
 from zrun.core.diagnosis.measurements import Measurements
+
+_NCCL_REFUSALS: Final = ("Duplicate GPU detected", "NCCL_MULTI_RANK_GPU_ENABLE", "NCCL communicator: invalid usage")
+"""NCCL's words for a shared GPU before 2.30.7 and since, and those of torch's newer backend, which omits NCCL's."""
 
 
 def count_after_error(message: str) -> Measurements:
     """Return the counts, or nothing for any other error."""
     is_missing = "invalid device ordinal" in message
     # Accelerate takes the local rank modulo the number of GPUs, so there it is NCCL that objects.
-    is_shared = "Duplicate GPU detected" in message
+    is_shared = any(refusal in message for refusal in _NCCL_REFUSALS)
     if not (is_missing or is_shared):
         return {}
     try:

@@ -12,7 +12,11 @@ from zrun.core.host.procfs import PROC, Proc, list_or_empty, read_or_empty
 from zrun.watch.process.child_waits import awaits_child
 
 _GROUP_THREADS: Final = ("pt_gloo", "gloo_", "pt_nccl")
-"""Name prefixes of the threads that a process group starts."""
+"""Name prefixes of the threads that a process group starts. torch's newer NCCL backend names none."""
+_NCCL_SOCKET: Final = "tmp/nccl-socket-"
+"""Part of the name of the Unix socket that NCCL opens for each communicator."""
+_UNIX_INODE: Final = 6
+"""A column of /proc/net/unix. The name follows it."""
 
 
 def search_trainers(ignored: Container[int]) -> list[Proc]:
@@ -49,4 +53,12 @@ def _uses_torch(pid: int) -> bool:
 
 def _has_group(pid: int) -> bool:
     tasks = list_or_empty(PROC / str(pid) / "task")
-    return any(read_or_empty(task / "comm").startswith(_GROUP_THREADS) for task in tasks)
+    return any(read_or_empty(task / "comm").startswith(_GROUP_THREADS) for task in tasks) or _has_communicator(pid)
+
+
+def _has_communicator(pid: int) -> bool:
+    """Whether the process has opened one of NCCL's sockets. A forked child has merely inherited its parent's."""
+    stat = procfs.read_stat(pid)
+    if stat is None or not (own := procfs.sockets_of(pid) - procfs.sockets_of(stat.ppid)):
+        return False
+    return any(_NCCL_SOCKET in row[-1] and int(row[_UNIX_INODE]) in own for row in procfs.socket_table("unix"))
