@@ -147,6 +147,7 @@ def test_a_journal_without_error_codes_is_still_understood():
         (SYSTEM + "Call to ibv_modify_qp failed with error No such device", "network-adapter", "crash"),
         ("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`", "device-oom", "oom"),
         ("CUDA out of memory. Tried to allocate 2.00 GiB.", "device-oom", "oom"),
+        (SYSTEM + "Failed to CUDA host alloc 2097152 bytes", "pinned-memory", "oom"),
     ],
 )
 def test_a_device_error_is_the_root_cause_and_is_shown(ending, message, code, fault):

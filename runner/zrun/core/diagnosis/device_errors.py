@@ -16,6 +16,7 @@ _PATTERNS: Final = {
     ErrorCode.LOCKED_MEMORY: r"\bibv_(?:reg_\w+|create_[cq][qp]) failed.{0,40}cannot allocate memory",
     # A failed InfiniBand call counts, unless a connection has timed out or was refused: that may be the peer's fault.
     ErrorCode.NETWORK_ADAPTER: r"\bibv_\w+ failed(?!.{0,40}connection)|no socket interface found",
+    ErrorCode.PINNED_MEMORY: r"Failed to CUDA host alloc",
     ErrorCode.DEVICE_OOM: (
         rf"{_RUNTIME}\b.{{0,24}}out of memory|\b(?:CU|HIP)[A-Z]+_(?:STATUS_)?ALLOC_FAILED|Failed to CUDA [cm]alloc"
     ),

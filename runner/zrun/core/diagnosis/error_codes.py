@@ -33,6 +33,7 @@ class ErrorCode(StrEnum):
     DEVICE_HARDWARE = "device-hardware"
     DEVICE_PEER_ACCESS = "device-peer-access"
     DEVICE_OOM = "device-oom"
+    PINNED_MEMORY = "pinned-memory"
     LOCKED_MEMORY = "locked-memory"
     NETWORK_ADAPTER = "network-adapter"
     NATIVE_ABORT = "native-abort"

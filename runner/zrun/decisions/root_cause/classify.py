@@ -143,7 +143,7 @@ def text_of(failure: Failure) -> str:
 
 def is_out_of_memory(failure: Failure) -> bool:
     if failure.code in DEVICE_CODES:
-        return failure.code == ErrorCode.DEVICE_OOM
+        return failure.code in {ErrorCode.DEVICE_OOM, ErrorCode.PINNED_MEMORY}
     if failure.kind is FailureKind.OOM or short_type(failure) in {"MemoryError", "OutOfMemoryError"}:
         return True
     return bool(failure.kind is not FailureKind.ENDED_BY_US and failure.exception and _OOM.search(text_of(failure)))

@@ -111,6 +111,8 @@ def describe_out_of_memory(cause: Failure) -> Reason:
         text = "the kernel's OOM killer killed one of its DataLoader workers"
     elif was_killed:
         text = "the kernel's OOM killer killed it"
+    elif cause.code == ErrorCode.PINNED_MEMORY:
+        text = "NCCL could not get pinned host memory, which zrun's snapshots use too"
     else:
         text = "it ran out of memory"
 
