@@ -77,10 +77,10 @@ def framework_loss():
     rank, patches = RankContext(0, 1, 1, RankSettings(), heartbeat=Mock(completed_step=int)), Mock()
     values = LoggedValues(patches, rank)
     values.watch_steps("training_step", int)
-    _, observer, guard = patches.observe.call_args.args
+    _, observer = patches.observe.call_args.args
     loss = torch.tensor(float("nan")).to(DEVICE)
     busy(2.0)
-    wrap_with_observer(lambda _: loss, observer, guard=guard)(6)
+    wrap_with_observer(lambda _: loss, observer, guard=values.observers.guard)(6)
     early = recorder_of(rank).finite_loss()
     values.finish()
     return [early, recorder_of(rank).finite_loss()]
