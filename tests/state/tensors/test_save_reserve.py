@@ -23,6 +23,15 @@ def test_the_reserve_is_what_a_save_can_bring_to_the_node(ranks, memory, saves_s
     assert reserve_bytes(SIZES, ranks, memory, saves_shards=saves_shards) == reserve
 
 
+@pytest.mark.parametrize(
+    ("sizes", "reserve"),
+    [(StateSizes(42, 14, 42), 28), (StateSizes(15, 14, 15), 15), (StateSizes(42, 14, 21), 42)],
+    ids=["adam", "lora", "sharded"],
+)
+def test_a_streamed_save_needs_room_for_the_weights_only_unless_the_state_is_sharded(sizes, reserve):
+    assert reserve_bytes(sizes, range(2), 128, saves_shards=False, is_streamed=True) == reserve
+
+
 def test_replicas_count_once():
     shards = [SimpleNamespace(name="model/w", bytes=100), SimpleNamespace(name="optimizer/w/exp_avg", bytes=25)]
     sizes = measure(shards, [4, 1], {"model/w"}, 4)

@@ -52,7 +52,8 @@ def create(
     managed = ManagedTraining(files, trainer.args.world_size)
     if managed.active:
         # Tell zrun's memory budget whether Trainer's saves gather the optimizer's state on a host.
-        allowance.expect_saves(in_shards=_saves_shards(trainer))
+        has_engine = getattr(trainer, "is_fsdp_enabled", False) or getattr(trainer, "is_deepspeed_enabled", False)
+        allowance.expect_saves(in_shards=_saves_shards(trainer), is_streamed=not has_engine)
         if (obstacle := parts.find_obstacle(trainer) or earlier_obstacle()) is not None:
             managed.step_aside(obstacle)
     if not managed.active:

@@ -25,6 +25,8 @@ _gathered_bytes = 0
 """The part of `_save_reserve_bytes` that the framework's sharded checkpoints would not need."""
 _saves_shards: bool | None = None
 """Whether the framework's checkpoints leave the optimizer's state sharded. None without a framework."""
+_is_streamed = False
+"""Whether they copy the optimizer's state to the host one tensor at a time."""
 
 
 def connect(heartbeat: HeartbeatWriter | None) -> None:
@@ -83,17 +85,20 @@ def report_staged(size: int) -> None:
         _heartbeats[0].put_staged_bytes(size)
 
 
-def expect_saves(*, in_shards: bool) -> None:
-    """Say, before a framework's training, whether its checkpoints leave the optimizer's state sharded."""
-    global _saves_shards  # noqa: PLW0603 - one budget per process
+def expect_saves(*, in_shards: bool, is_streamed: bool = False) -> None:
+    """Say, before a framework's training, how its checkpoints treat the optimizer's state; see `reserve_bytes`."""
+    global _saves_shards, _is_streamed  # noqa: PLW0603 - one budget per process
     _saves_shards = in_shards
+    _is_streamed = is_streamed
 
 
 def report_state(sizes: StateSizes, node_ranks: Collection[int]) -> None:
     """From now on leave room for what a save of the script copies to this host. So does the agent."""
     global _save_reserve_bytes, _gathered_bytes  # noqa: PLW0603 - one budget per process
     node_memory = read_memory().limit
-    _save_reserve_bytes = reserve_bytes(sizes, node_ranks, node_memory, saves_shards=bool(_saves_shards))
+    _save_reserve_bytes = reserve_bytes(
+        sizes, node_ranks, node_memory, saves_shards=bool(_saves_shards), is_streamed=_is_streamed
+    )
     _gathered_bytes = 0
     if _saves_shards is False:  # only a framework that gathers its state can be switched to sharded saves
         _gathered_bytes = _save_reserve_bytes - reserve_bytes(sizes, node_ranks, node_memory, saves_shards=True)

@@ -29,8 +29,17 @@ def measure(
     return StateSizes(int(whole), int(weights), sum(shard.bytes for shard in shards))
 
 
-def reserve_bytes(sizes: StateSizes, node_ranks: Collection[int], node_memory: int, *, saves_shards: bool) -> int:
-    """Return the room for one save. `saves_shards`: the framework is known not to gather the optimizer's state."""
+def reserve_bytes(
+    sizes: StateSizes, node_ranks: Collection[int], node_memory: int, *, saves_shards: bool, is_streamed: bool = False
+) -> int:
+    """Return the room for one save.
+
+    `saves_shards`: the framework is known not to gather the optimizer's state. `is_streamed`: it is known to pass that
+    state to `torch.save` as it is, which copies one tensor at a time to the host.
+    """
+    if is_streamed and sizes.rank_bytes >= sizes.total_bytes:  # nothing is sharded, so nothing is gathered
+        return min(sizes.total_bytes, 2 * sizes.weight_bytes)  # safetensors may copy all weights, and then their bytes
+
     # A sharded save may copy each rank's part to its host.
     node_share = min(sizes.total_bytes, sizes.rank_bytes * len(node_ranks))
     if 0 not in node_ranks:  # torch, Accelerate, DeepSpeed and Lightning all gather on rank 0
