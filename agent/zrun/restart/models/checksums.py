@@ -23,12 +23,12 @@ Pack = Sequence[torch.Tensor]
 
 _HASHED_WHOLE_BYTES: Final = 16 << 10
 _WORD_BYTES: Final = 8
-_BLOCK_BYTES: Final = 512 << 10
-"""The size of a block for each thread. It fits the second-level cache of a core."""
+_BLOCK_BYTES: Final = 4 << 20
+"""The size of a block for each thread. It fits the CPU's cache. Smaller ones would take the GIL more often."""
 _PACKS_PER_TRANSFER: Final = 128
 """Packs whose sums share one device-to-host transfer."""
 _PACK_BYTES: Final = 16 << 20
-_SMALL_ON_DEVICE: Final = 4 << 20
+SMALL_ON_DEVICE: Final = 4 << 20
 _SMALL_ON_CPU: Final = 64 << 10
 """Up to these sizes, copying a tensor into a pack is cheaper than the calls that it saves."""
 _PACKED_DTYPES: Final = frozenset({torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64})
@@ -42,7 +42,7 @@ def find_packs(tensors: Sequence[torch.Tensor]) -> list[list[int]]:
     open_packs: dict[tuple[torch.dtype, int], tuple[list[int], int]] = {}
     for index, tensor in enumerate(tensors):
         dtype = tensor.dtype
-        size_limit = _SMALL_ON_CPU if tensor.is_cpu else _SMALL_ON_DEVICE
+        size_limit = _SMALL_ON_CPU if tensor.is_cpu else SMALL_ON_DEVICE
         # A tensor of an unusual dtype, a sparse one and a large one each get a pack of their own.
         if dtype not in _PACKED_DTYPES or tensor.layout is not torch.strided or (size := tensor.nbytes) > size_limit:
             packs.append([index])

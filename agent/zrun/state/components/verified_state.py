@@ -41,7 +41,7 @@ class HostCopy:
 
     tensors: Mapping[int, torch.Tensor]
     wait_for_digests: Callable[[], Mapping[int, str]]
-    """Waits for the digests of the copies. The result is empty if they could not be computed."""
+    """Waits for the digests that the copies have already. The writer computes the others."""
 
 
 @collector_paused()

@@ -13,6 +13,7 @@ from zrun.core.hooks.patches import Patches, acquire, switch_off
 from zrun.core.hooks.table import BEFORE_STEP
 from zrun.state.components.train_state import TrainState
 from zrun.state.snapshot.save import Overlap
+from zrun.state.tensors.device_digests import computes_checksums
 from zrun.state.tensors.side_copy import SideStream
 
 _FEATURE: Final = "snapshot-overlap"
@@ -68,8 +69,8 @@ class SnapshotOverlap:
             return  # this hook is switched off
 
         # Only checksums show whether a tensor has changed while it was copied, so overlap depends on them.
-        if (stream := SideStream(device)).can_verify():
-            self._stream = stream
+        if computes_checksums(device):
+            stream = self._stream = SideStream(device)
             self._patches = patches
             patches.on_step(BEFORE_STEP, self._guard.wrap(lambda _: stream.order_after_copy()), after_closure=True)
         else:

@@ -1,8 +1,8 @@
 """Lays a snapshot out as a checkpoint with one file for each rank, and writes those files.
 
 persist.py uses this in place of the ranks. A *slot* is a rank's snapshot file in memory, and the *catalog* says
-which rank stores which piece of each tensor. A slot already has every digest, so its bytes are only verified and
-copied.
+which rank stores which piece of each tensor. A slot's bytes are verified and copied. Its digests stay, except that a
+device digest is replaced by the usual kind.
 
 Frozen tensors are omitted as in the job's other checkpoints (omission.py). Of an omitted shard, a file has only the
 checksum, its *content id*. A written file is a safetensors file whose last tensor is an index:
@@ -25,7 +25,7 @@ from zrun.core.ipc.snapshots import SlotHeader
 from zrun.core.release import RELEASE
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
-from zrun.core.storage.protocol import NewFile, read_blocks
+from zrun.core.storage.protocol import NewFile, OpenFile, read_blocks
 from zrun.formats.checkpoint import digest as digests
 from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.catalog import Catalog, Piece
@@ -39,12 +39,15 @@ from zrun.formats.checkpoint.manifest import (
     per_rank_name,
 )
 from zrun.formats.checkpoint.safetensors import Entry, encode_header, sort_entries
-from zrun.restart.models.byte_view import dtype_of
+from zrun.restart.models.byte_view import dtype_of, view_of
+from zrun.restart.models.checksums import checksums
 from zrun.state.disk.write_errors import make_disk_full_error
 from zrun.state.snapshot.contents import SnapshotKey, StoredShard
 from zrun.state.snapshot.gather import GatheredSnapshot
 from zrun.state.snapshot.omission import Omission
 from zrun.state.snapshot.open_files import SnapshotFiles
+from zrun.state.tensors import device_digests
+from zrun.state.tensors.read_queue import fill_from
 
 _Stored = list[tuple[str, StoredShard]]
 """The shards of one file, each with the name that it has in the manifest.
@@ -141,6 +144,10 @@ def _is_omitted(shard: StoredShard) -> bool:
     return shard.digest.startswith(OMITTED)
 
 
+def _has_device_digest(shard: StoredShard) -> bool:
+    return device_digests.is_device_digest(shard.digest)
+
+
 def _whole_bytes(shard: StoredShard) -> int:
     """The size of a shard's content, also if the snapshot has omitted it."""
     return math.prod(shard.local) * dtype_of(shard.dtype, shard.name).itemsize
@@ -153,23 +160,25 @@ def _write_file(snapshot: GatheredSnapshot, path: StoragePath, rank: int, stored
     data_bytes = sum(entry.bytes for entry in entries)
 
     # The header states the size of the index, and the index states positions that follow the header.
-    # So the index is measured with positions of the most digits, and later padded to that size.
-    index_bytes = len(_index(ordered, omitted, start=10**18))
+    # So the index is measured with positions of the most digits and the longest digests, and later padded to that size.
+    longest = "0" * digests.LONGEST
+    sized = [(name, shard._replace(digest=longest) if _has_device_digest(shard) else shard) for name, shard in ordered]
+    index_bytes = len(_index(sized, omitted, start=10**18))
     metadata = {"format": "pt", "step": str(snapshot.key.step)}
     header = encode_header([*entries, Entry(INDEX, "U8", [index_bytes], index_bytes)], metadata)
-    index = _index(ordered, omitted, start=len(header)).ljust(index_bytes)
     index_start = len(header) + data_bytes
 
     store = get_storage(path)
 
-    def write() -> None:
+    def write() -> bytes:
         with SnapshotFiles(snapshot.files) as sources, store.new_file(path, index_start + index_bytes) as file:
             file.write(memoryview(header))
-            _copy([shard for _, shard in ordered], sources, file)
+            index = _index(_copy(ordered, sources, file), omitted, start=len(header)).ljust(index_bytes)
             file.write(memoryview(index))
             file.finish()
+        return index
 
-    store.retry(write)
+    index = store.retry(write)
     header_digest = digests.digest(memoryview(header))
     index_digest = digests.digest(memoryview(index))
     return ShardFile(path.name, index_start + index_bytes, header_digest, rank, index_start, index_digest)
@@ -198,16 +207,40 @@ def _index(ordered: _Stored, omitted: _Stored, start: int) -> bytes:
     return encode_index(listed)
 
 
-def _copy(shards: list[StoredShard], sources: SnapshotFiles, target: NewFile) -> None:
-    """Append the shards' bytes to `target`. Raises DamagedError if a shard does not match its digest."""
-    opened = {name: sources.open(name) for name in {shard.file for shard in shards}}
-    for shard in shards:
-        check = digests.Check(shard.digest)
-        for block in read_blocks(opened[shard.file], shard.start, shard.end):
-            check.update(block)
+def _copy(stored: _Stored, sources: SnapshotFiles, target: NewFile) -> _Stored:
+    """Append the shards' bytes to `target`, and return the shards with their digests for the checkpoint.
+
+    Raises DamagedError if a shard does not match its digest in the slot.
+    """
+    opened = {name: sources.open(name) for name in {shard.file for _, shard in stored}}
+    copied: _Stored = []
+    for name, shard in stored:
+        algorithm = digests.choose_algorithm(shard.end - shard.start)
+        hasher = digests.start(algorithm)
+        piece_checksums: list[str] = []
+        if _has_device_digest(shard):
+            blocks = _read_pieces(opened[shard.file], shard, piece_checksums)
+        else:
+            blocks = read_blocks(opened[shard.file], shard.start, shard.end)
+        for block in blocks:
+            hasher.update(block)
             target.write(block)
-        if not check.passed():
+
+        digest = f"{algorithm}:{hasher.hexdigest()}"
+        if shard.digest not in {digest, device_digests.join_checksums(piece_checksums)}:
             raise DamagedError(f"{shard.name} is corrupt in memory")
+        copied.append((name, shard._replace(digest=digest)))
+    return copied
+
+
+def _read_pieces(source: OpenFile, shard: StoredShard, piece_checksums: list[str]) -> Iterator[memoryview]:
+    """Yield a shard's bytes in the pieces of its device digest, and append the checksum of each to the list."""
+    buffer = torch.empty(min(device_digests.PIECE_BYTES, shard.end - shard.start), dtype=torch.uint8, device="cpu")
+    for start in range(shard.start, shard.end, len(buffer)):
+        piece = buffer[: shard.end - start]
+        fill_from(source, start, view_of(piece), shard.name)
+        piece_checksums += checksums([piece])
+        yield view_of(piece)
 
 
 def _manifest(snapshot: GatheredSnapshot, headers: list[SlotHeader], name: str) -> Manifest:

@@ -20,10 +20,11 @@ from zrun.state.components.verified_state import CapturedState, HostCopy
 from zrun.state.disk.background import BackgroundTask
 from zrun.state.node import this_node
 from zrun.state.snapshot import slot as snapshot_slot
-from zrun.state.snapshot.sealing import Snapshot, seal_snapshot
+from zrun.state.snapshot.sealing import Deferred, Snapshot, seal_snapshot
 from zrun.state.snapshot.share import SnapshotShare, find_share
 from zrun.state.snapshot.slot import CopyOrigin, Slot
 from zrun.state.tensors.collector import collector_paused
+from zrun.state.tensors.device_digests import is_device_digest
 from zrun.state.tensors.side_copy import SideCopy, SideStream
 from zrun.watch.objects.shards import Shard
 
@@ -159,7 +160,7 @@ class Snapshots:
         self._side_copy = None
         # The sealing thread competes with training if the rank has only one thread, or trains on the CPU.
         sealing_slows_training = self._threads == 1 or all(tensor.is_cpu for tensor in tensors)
-        seal = partial(seal_snapshot, slot, header, snapshot, sealing_slows_training)
+        seal = partial(seal_snapshot, slot, header, snapshot, 0 if sealing_slows_training else self._threads)
         if overlap and deferred_pairs:
             self._copy_during_next_step(overlap.stream, deferred_pairs, share_shards, seal)
         elif snapshot.bytes <= _SEALED_INLINE:
@@ -179,9 +180,10 @@ class Snapshots:
         seal: Callable[..., None],
     ) -> None:
         """Start to copy the deferred tensors on `stream`. A thread completes that copy, and then seals the target."""
+        positions = list(deferred_pairs)
 
         def finish_on_thread(copy: SideCopy) -> None:
-            self._sealing.start(lambda: seal(side=copy, threads=self._threads))
+            self._sealing.start(lambda: seal(Deferred(copy, positions)))
 
         try:
             names = [share_shards[position].name for position in deferred_pairs]
@@ -210,7 +212,11 @@ class Snapshots:
 
         def digests() -> dict[int, str]:
             snapshot.finished.wait()
-            return {snapshot.indices[position]: digest for position, digest in slot.digests.items()}
+            return {
+                snapshot.indices[position]: digest
+                for position, digest in slot.digests.items()
+                if not is_device_digest(digest)
+            }
 
         self._lent_slot = slot
         self._is_lent_slot_in_use = in_use

@@ -6,18 +6,18 @@ which makes it valid. In an *overlapped* copy, some tensors are still to be copi
 
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from zrun.core.errors import describe_error
 from zrun.core.ipc.snapshots import SlotHeader
+from zrun.state.snapshot.digest_threads import DigestThreads, keep_torch_on_this_thread
 from zrun.state.snapshot.slot import Slot
 from zrun.state.tensors.side_copy import SideCopy
 from zrun.state.tensors.staging import Spread
 
 _MIN_BYTES_FOR_THREADS: Final = 256 << 20
-"""From this size, the digests of an overlapped copy are computed by several threads."""
+"""From this size, the digests are computed by several threads."""
 
 
 @dataclass(slots=True)
@@ -32,9 +32,11 @@ class Snapshot:
     """The numbers of the state's shards that this rank holds, in the slot's order."""
     omits_frozen_shards: bool = False
     contended_s: float = 0.0
-    """CPU time that sealing took in the background, if training runs on the CPU or the rank has no core to spare."""
+    """The time that sealing in the background has taken from the training, by competing for cores."""
     overlapped_s: float = 0.0
     """If the copy overlapped with training, the time until it was sealed."""
+    transfer_s: float = 0.0
+    """The part of `overlapped_s` for which a blocking copy would have paused the training."""
     was_overlap_discarded: bool = False
     sealed: bool = False
     error: str = ""
@@ -42,35 +44,46 @@ class Snapshot:
     """Set once it is sealed or has failed."""
 
 
+class Deferred(NamedTuple):
+    """An overlapped copy, and the positions of its tensors in the slot."""
+
+    copy: SideCopy
+    positions: list[int]
+
+
 def seal_snapshot(
-    slot: Slot,
-    header: SlotHeader,
-    snapshot: Snapshot,
-    contended: bool,
-    *,
-    side: SideCopy | None = None,
-    threads: int = 1,
+    slot: Slot, header: SlotHeader, snapshot: Snapshot, spare_cores: int, deferred: Deferred | None = None
 ) -> None:
     """Seal the slot on the background thread, and put the outcome into `snapshot`.
 
-    `side` is the overlapped copy, if any. `contended` says that this thread takes CPU time away from training.
+    Without `spare_cores`, all of this thread's CPU time is taken from the training.
     """
+
+    def seal(spread: Spread) -> None:
+        if deferred is not None:
+            digests = deferred.copy.run(spread)
+            slot.digests |= {deferred.positions[index]: digest for index, digest in digests.items()}
+        slot.seal(header, spread)
+
     cpu_started = time.thread_time()
     started_at = time.perf_counter()
     try:
-        with ThreadPoolExecutor(threads, "zrun-digest") as pool:
-            spread: Spread = pool.map if threads > 1 and snapshot.bytes >= _MIN_BYTES_FOR_THREADS else map
-            if side is not None:
-                side.run(spread)
-            slot.seal(header, spread)
+        keep_torch_on_this_thread()
+        if spare_cores:
+            with DigestThreads(spare_cores if snapshot.bytes >= _MIN_BYTES_FOR_THREADS else 1) as threads:
+                seal(threads.map)
+                snapshot.contended_s = threads.mean_wait_s()
+        else:
+            seal(map)
         snapshot.sealed = True
     except Exception as error:  # reported by the training thread
         slot.force_full_copy()  # its content is now uncertain, so the next snapshot must not skip unchanged tensors
-        snapshot.was_overlap_discarded = side is not None
+        snapshot.was_overlap_discarded = deferred is not None
         snapshot.error = describe_error(error)
 
-    if side is not None:
+    if deferred is not None:
         snapshot.overlapped_s = time.perf_counter() - started_at
-    if contended:
+        snapshot.transfer_s = deferred.copy.transfer_s
+    if not spare_cores:
         snapshot.contended_s = time.thread_time() - cpu_started
     snapshot.finished.set()

@@ -29,6 +29,7 @@ from zrun.core.ipc.snapshots import (
 from zrun.restart.models.byte_view import aligned, dense
 from zrun.state.components.progress import Progress
 from zrun.state.tensors.allowance import allowed_bytes, describe_remedy
+from zrun.state.tensors.device_digests import device_digests, gets_device_digest
 from zrun.state.tensors.safetensors_file import digest_of
 from zrun.state.tensors.staging import Pair, Spread, copy_pairs
 from zrun.watch.objects.devices import accelerators
@@ -103,6 +104,8 @@ class Slot:
         """A view of the mapped file for each tensor, into which `fill` copies."""
         self.digests: dict[int, str] = {}
         """By index into the tensors. Complete once the slot is sealed."""
+        self._large_on_device: list[int] = []
+        """The indices of the tensors that get a device digest."""
         self._fingerprints: dict[int, str] = {}
         """By index: what identified each frozen tensor's content at the last `fill`, so that the next can skip it."""
 
@@ -191,6 +194,7 @@ class Slot:
         # Cleared during the copy, so that nothing is skipped next time if the copy fails.
         self._fingerprints = {}
         self.digests = {index: digest for index, digest in self.digests.items() if index in unchanged}
+        self._large_on_device = [index for index, tensor in enumerate(tensors) if gets_device_digest(tensor)]
 
         pairs = {
             index: pair for index, pair in enumerate(zip(self.copies, tensors, strict=True)) if index not in unchanged
@@ -214,7 +218,9 @@ class Slot:
         self._fingerprints = {}
 
     def seal(self, header: SlotHeader, spread: Spread = map) -> None:
-        """Digest the copies and make the slot valid. `spread` is `map`, or the `map` of a thread pool."""
+        """Add the missing digests and make the slot valid. `spread` is `map`, or the `map` of a thread pool."""
+        large = {index: self.copies[index] for index in self._large_on_device if index not in self.digests}
+        self.digests |= device_digests(large, spread)
         changed = {index: copy for index, copy in enumerate(self.copies) if index not in self.digests}
         self.digests |= dict(zip(changed, spread(digest_of, changed.values()), strict=True))
         spans = [[*span, self.digests[index]] for index, span in enumerate(self._spans)]

@@ -39,7 +39,7 @@ from zrun.restart.models.byte_view import dtype_of
 from zrun.state.tensors.chunk_overlap import Bounds, copy_overlap, find_overlap, part_of_shard
 from zrun.state.tensors.frozen_sources import FrozenShard, ModelFiles, StoredShards, content_ids
 from zrun.state.tensors.rank_values import shared_values, values_of_rank
-from zrun.state.tensors.read_queue import ReadQueue, StoredRange
+from zrun.state.tensors.read_queue import ReadQueue, StoredRange, takes_raw_bytes
 from zrun.state.tensors.staging import cores_per_rank
 from zrun.watch.objects.shards import Shard
 
@@ -160,7 +160,7 @@ class CheckpointReader:
         if chunk.end - chunk.start != (needed := math.prod(chunk.shape) * dtype.itemsize):
             raise CheckpointError(f"{label}: {chunk.end - chunk.start} bytes stored where {needed} are needed")
 
-        if is_exactly_the_shard and _takes_raw_bytes(target) and dtype == target.dtype:
+        if is_exactly_the_shard and takes_raw_bytes(target) and dtype == target.dtype:
             # The bytes can go straight into the tensor.
             self._reads.read(source, target)
         else:
@@ -301,8 +301,3 @@ def _as_frozen_shard(chunk: Chunk, entry: TensorEntry) -> FrozenShard:
     """Describe an omitted chunk in the form by which its content is looked up."""
     dtype = dtype_of(entry.dtype, chunk.file)
     return FrozenShard(chunk.digest, dtype, tuple(entry.shape), tuple(chunk.offsets), tuple(chunk.shape))
-
-
-def _takes_raw_bytes(tensor: torch.Tensor) -> bool:
-    """Whether the tensor's memory can be filled directly with the saved bytes."""
-    return tensor.device.type == "cpu" and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())

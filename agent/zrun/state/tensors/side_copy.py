@@ -12,19 +12,20 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple
 
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.restart.models.checksums import Checksums, checksums, find_packs
+from zrun.restart.models.checksums import Checksums, find_packs
+from zrun.state.tensors.device_digests import gets_device_digest, join_checksums, pieces_of
 from zrun.state.tensors.staging import Pair, Spread
-from zrun.watch.objects.devices import bind_thread, is_capturing, record_event
+from zrun.watch.objects.devices import bind_thread, is_capturing, is_event_done, record_event
 from zrun.watch.objects.host_memory import split_at_pieces
 
 _POLL_S: Final = 0.002
 """Events are polled at this interval, because `synchronize()` would keep a core spinning."""
-_PROBE_WORDS: Final = 5000
 _COPIES_PER_CALL: Final = 32
 """Copies that one call queues. Each call takes the GIL from the training thread."""
 
@@ -39,12 +40,6 @@ class SideStream:
             self._stream = self._module.Stream(device)
         self._copy: SideCopy | None = None
         self._pid = os.getpid()
-
-    def can_verify(self) -> bool:
-        """Whether the device computes the same checksums as the host."""
-        # The factor is arbitrary. It spreads the values over all 64 bits.
-        probe = torch.arange(_PROBE_WORDS, device="cpu") * 0x1234567_89ABCDEF
-        return checksums([probe.to(self.device)]) == checksums([probe])
 
     def accepts(self, tensor: torch.Tensor) -> bool:
         """Whether the tensor can be copied on this stream.
@@ -78,6 +73,19 @@ class SideStream:
         return record_event(self.device, self._module.Event(enable_timing=True))
 
 
+class _Group(NamedTuple):
+    """Tensors of a copy, by index, that are verified together: a pack of small ones, or one large one."""
+
+    indices: list[int]
+    is_large: bool
+
+    def packs_in(self, tensors: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
+        """Return what gets one checksum each, of the sources or of the targets."""
+        if self.is_large:
+            return [[piece] for piece in pieces_of(tensors[self.indices[0]])]
+        return [[tensors[index] for index in self.indices]]
+
+
 class SideCopy:
     """One overlapped copy. The training thread only queues the checksums, in the constructor.
 
@@ -96,15 +104,16 @@ class SideCopy:
         sources = [source for _, source in pairs]
         self._addresses = [source.data_ptr() for source in sources]
         """Where each source's memory was at the start. Another address means that the script has freed it."""
-        self._packs = find_packs(sources)
-        """Groups of sources, by index, that get one checksum together."""
-        self._sums = Checksums([[sources[index] for index in pack] for pack in self._packs])
+        self._groups = [_Group(pack, gets_device_digest(sources[pack[0]])) for pack in find_packs(sources)]
+        self._sums = Checksums([pack for group in self._groups for pack in group.packs_in(sources)])
         self._checksums_event = record_event(device)
         """The device event that follows the checksums."""
         self._queueing_ended = threading.Event()
         self._copies_event: Any = None
         """The device event that follows the copies, while they are under way."""
         self._has_queued_all = False
+        self.transfer_s = 0.0
+        """How long the copies have taken, once `run` has returned."""
 
     def queued(self) -> Any:
         """Wait until no more copies will be queued. Return the event that follows them, or None if they are over."""
@@ -116,9 +125,13 @@ class SideCopy:
         _poll(self.queued())
         return self._has_queued_all
 
-    def run(self, spread: Spread = map) -> None:
-        """Raise CheckpointError unless the targets end up equal to the sources as they were at the start."""
+    def run(self, spread: Spread = map) -> dict[int, str]:
+        """Raise CheckpointError unless the targets end up equal to the sources as they were at the start.
+
+        Return the device digests of the tensors that get one, by index into the pairs.
+        """
         targets = [target for target, _ in self._pairs]
+        started_at = time.perf_counter()
         try:
             bind_thread(self._device)
             _poll(self._checksums_event)
@@ -129,13 +142,21 @@ class SideCopy:
             self._queueing_ended.set()
             _poll(self._copies_event)  # the targets may be freed after this call
             self._copies_event = None
+        self.transfer_s = time.perf_counter() - started_at
 
-        actual = spread(lambda pack: Checksums([[targets[index] for index in pack]]).result(), self._packs)
-        for pack, device_checksum, (host_checksum,) in zip(self._packs, expected, actual, strict=True):
-            if host_checksum != device_checksum:
-                others = f" or one of {len(pack) - 1} other tensors" if len(pack) > 1 else ""
-                raise CheckpointError(f"{self._names[pack[0]]}{others} changed before the optimizer's step")
+        packs = [group.packs_in(targets) for group in self._groups]
+        actual = spread(lambda pack: Checksums([pack]).result()[0], chain.from_iterable(packs))
+        results = zip(expected, actual, strict=True)
+        digests = {}
+        for (indices, is_large), group_packs in zip(self._groups, packs, strict=True):
+            on_device, on_host = zip(*islice(results, len(group_packs)), strict=True)
+            if on_host != on_device:
+                others = f" or one of {len(indices) - 1} other tensors" if len(indices) > 1 else ""
+                raise CheckpointError(f"{self._names[indices[0]]}{others} changed before the optimizer's step")
+            if is_large:
+                digests[indices[0]] = join_checksums(on_host)
         SideCopy.verified += 1
+        return digests
 
     def _queue_copies(self) -> list[str]:
         """Queue the copies, and return the sources' checksums. Those are fetched first, to free device memory."""
@@ -168,5 +189,5 @@ class SideCopy:
 
 
 def _poll(event: Any) -> None:
-    while event is not None and not event.query():
+    while event is not None and not is_event_done(event):
         time.sleep(_POLL_S)
