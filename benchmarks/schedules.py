@@ -11,7 +11,7 @@ from typing import Final
 
 from zrun.agent.decisions.mirror_pace import MirrorPace
 from zrun.restart.saves.save_interval import OtherSave, SaveClock
-from zrun.state.memory.cadence import MemoryCadence, Occasion, time_to_pin
+from zrun.state.memory.cadence import MemoryCadence, Occasion
 from zrun.state.memory.measurements import Measurements, SlotState
 
 RANKS_PER_NODE: Final = 8
@@ -20,6 +20,8 @@ SEALED_BYTES_PER_S: Final = 1e9
 """Of one rank."""
 PREPARED_BYTES_PER_S: Final = 4e9
 """A node allocates at this rate. Pinning stops its training for as long again, which is the worst case."""
+PINNED_BYTES_PER_S: Final = PREPARED_BYTES_PER_S / 2
+"""zrun rests for half of the time."""
 UNPINNED_FACTOR: Final = 5
 """How much longer a copy to memory that is not pinned takes."""
 
@@ -159,7 +161,7 @@ class Attempt:
                 return
             self._pause("snapshots", self._sealing.ends_at - self.now)
         if self._allocated_at == math.inf:
-            self._allocated_at = self.now + self._workload.node_bytes / PREPARED_BYTES_PER_S
+            self._prepare_slot(allocates=True, pins=self._cadence.pinning_pays(self._measure()))
 
         measured = self._measure()
         is_slot_lent = self._taken[-2:-1] == [self._writing.step]
@@ -168,7 +170,8 @@ class Attempt:
         elif self._cadence.allows(self.step, measured, occasion):
             self._cadence.schedule_after_snapshot(self.step, measured)
             self._copy()
-            self._prepare_next_slot(pins=self._cadence.pinning_pays(measured))
+            self._pinned_at.reverse()
+            self._prepare_slot(allocates=len(self._taken) == 1, pins=self._cadence.pinning_pays(measured))
 
     def _measure(self) -> Measurements:
         workload = self._workload
@@ -191,7 +194,7 @@ class Attempt:
     def _copy(self) -> None:
         workload = self._workload
         self._pause("allocating and pinning", max(0.0, self._allocated_at - self.now))
-        unpinned_share = min(1.0, max(0.0, self._pinned_at[0] - self.now) / time_to_pin(workload.node_bytes))
+        unpinned_share = min(1.0, max(0.0, self._pinned_at[0] - self.now) * PINNED_BYTES_PER_S / workload.node_bytes)
         self._cost_s = workload.copy_s * (1 + (UNPINNED_FACTOR - 1) * unpinned_share)
         del self.copies.snapshots[:-1]
         self._pause("snapshots", self._cost_s)
@@ -200,13 +203,12 @@ class Attempt:
         self._pace.observe(self.step, self.now)
         self._sealing = _Task(self.step, self.now + workload.node_bytes / RANKS_PER_NODE / SEALED_BYTES_PER_S)
 
-    def _prepare_next_slot(self, *, pins: bool) -> None:
+    def _prepare_slot(self, *, allocates: bool, pins: bool) -> None:
         node_bytes = self._workload.node_bytes
-        self._pinned_at.reverse()
-        if len(self._taken) == 1:
+        if allocates:
             self._allocated_at = self.now + node_bytes / PREPARED_BYTES_PER_S
         if pins and self._pinned_at[0] == math.inf:
-            self._pinned_at[0] = max(self.now, self._allocated_at) + time_to_pin(node_bytes)
+            self._pinned_at[0] = max(self.now, self._allocated_at) + node_bytes / PINNED_BYTES_PER_S
             self._pause("allocating and pinning", node_bytes / PREPARED_BYTES_PER_S)
 
     def _pause(self, cause: str, seconds: float) -> None:

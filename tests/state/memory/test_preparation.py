@@ -29,7 +29,8 @@ def test_pinning_rests_after_each_piece_and_can_be_stopped_and_continued(tmp_pat
     runtime.cudaHostRegister.assert_not_called()
 
     is_resting = threading.Event()
-    monkeypatch.setattr(slot_preparation, "time_to_pin", lambda _: is_resting.set() or 3600)
+    runtime.cudaHostRegister.side_effect = lambda *_: is_resting.set() or 0
+    monkeypatch.setattr(slot_preparation, "_PINNING_SHARE", 1e-9)
     preparation = slot_preparation.SlotPreparation(8, pytest.fail)
     preparation.start(slot, CUDA)
     assert is_resting.wait(60)
@@ -37,7 +38,7 @@ def test_pinning_rests_after_each_piece_and_can_be_stopped_and_continued(tmp_pat
     preparation.cancel_and_wait()
     assert runtime.cudaHostRegister.call_count == 1
 
-    monkeypatch.setattr(slot_preparation, "time_to_pin", lambda _: 0)
+    monkeypatch.setattr(slot_preparation, "_PINNING_SHARE", 0.5)
     preparation = slot_preparation.SlotPreparation(8, pytest.fail)
     preparation.start(slot, CUDA)
     preparation._thread.join()

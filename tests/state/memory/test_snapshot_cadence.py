@@ -64,21 +64,23 @@ def test_an_expensive_first_snapshot_is_free_and_the_second_follows_after_a_minu
     assert taken == pytest.approx([1, 61, 200, 350, 500], abs=1)
 
 
+@pytest.mark.parametrize("busy", [SlotState.ALLOCATING, SlotState.PINNING])
 @pytest.mark.parametrize("resumed", [0, 5000])
 @pytest.mark.parametrize("step_s", [0.1, 10.0])
-def test_the_first_snapshot_follows_the_allocation_within_ten_seconds(step_s, resumed):
+def test_the_first_snapshot_follows_the_preparation_within_two_seconds_or_a_step(step_s, resumed, busy):
     def slot_at(step):
-        return SlotState.ALLOCATING if (step - resumed) * step_s < 55 else SlotState.READY
+        return busy if (step - resumed) * step_s < 55 else SlotState.READY
 
     steps = range(resumed, resumed + 2000)
     taken = schedule(MemoryCadence("auto", resumed), steps, repeat(3.0), step_s=step_s, slot_at=slot_at)
-    assert 55 <= (taken[0] - resumed) * step_s <= 65
+    assert 55 <= (taken[0] - resumed) * step_s <= 55 + max(2, step_s)
 
 
+@pytest.mark.parametrize("busy", [SlotState.ALLOCATING, SlotState.PINNING])
 @pytest.mark.parametrize("step_s", [0.1, 10.0, 45.0, 600.0])
-def test_training_waits_for_a_slow_allocation_before_two_minutes_or_three_steps_are_over(step_s):
+def test_a_slow_preparation_delays_the_first_snapshot_by_two_minutes_or_three_steps_at_most(step_s, busy):
     cadence = MemoryCadence("auto")
-    (first,) = schedule(cadence, range(2000), [3.0], step_s=step_s, slot_at=lambda _: SlotState.ALLOCATING)
+    (first,) = schedule(cadence, range(2000), [3.0], step_s=step_s, slot_at=lambda _: busy)
     assert 80 <= (first - 1) * step_s <= max(115, 2 * step_s)
 
 

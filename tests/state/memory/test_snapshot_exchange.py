@@ -37,3 +37,12 @@ def test_copying_sealing_and_the_lost_lead_are_each_charged_once_and_allocating_
     for measured in (meet(3), meet(4)):
         assert (measured.step_s, measured.cost_s, measured.spent_s) == (1, 5 + lost_s, 5 + lost_s)
     assert spending.total_s == 13 + lost_s
+
+
+@pytest.mark.parametrize(("has_mirrors", "cost_s"), [(False, 0.02), (True, 0.5)])
+def test_with_mirrors_an_overlapped_snapshot_is_charged_like_a_blocking_one(has_mirrors, cost_s):
+    exchange = snapshot_exchange.SnapshotExchange(Consensus(0, 1), 1, 0, Spending(None), has_mirrors=has_mirrors)
+    pending = Snapshot(1, 0, setup_s=0, indices=[], overlapped_s=2, transfer_s=0.5, sealed=True)
+    snapshots = SimpleNamespace(is_sealing=False, pending=pending, slots_being_read=lambda: (False, False))
+    readiness = exchange.exchange_measurements(snapshots, 2, accumulating=False, device_s=0.02)
+    assert readiness.worst_measurements.cost_s == cost_s

@@ -33,20 +33,13 @@ _COSTLY_S: Final = OPENING_S / 2
 """A first snapshot is costly if it exceeds both of these. A small one is slow only because it is the first."""
 
 # Waits and limits
-_RETRY_S: Final = 10.0
+_RETRY_S: Final = 2.0
 """A postponed snapshot is tried again after this time at the latest."""
-_PINNED_BYTES_PER_S: Final = 0.5e9
-"""How fast a node pins its slots. Pinning holds a lock of the GPU's driver, which this rate leaves mostly free."""
 _PINNING_PAYS_S: Final = 240.0
 """Pinning is not worth its cost in a training that has less time left than this."""
 _REMEMBERED_COSTS: Final = 3
 _MIRROR_S: Final = 5.0
 """The shortest interval on several nodes. An agent asks for more if its mirror needs it."""
-
-
-def time_to_pin(node_bytes: float) -> float:
-    """Return the time over which a node spreads the pinning of this much memory."""
-    return node_bytes / _PINNED_BYTES_PER_S
 
 
 class Occasion(Enum):
@@ -70,9 +63,9 @@ class MemoryCadence:
 
     Under "auto":
 
-    1. The first snapshot is taken as soon as a thread has allocated its slot.
-    2. The second waits until its slot is pinned too. The first copy was cold and not pinned, and so says little about
-       later ones. If it was costly, the second comes a minute later, and measures the cost again.
+    1. The first snapshot is taken as soon as a thread has prepared its slot.
+    2. So is the second. The first copy was cold, and so says little about later ones. If it was costly, the second
+       comes a minute later, and measures the cost again.
     3. Any other waits until the balance covers it, so a cost that was higher than expected is made up for.
     """
 
@@ -150,9 +143,9 @@ class MemoryCadence:
 
     def _awaits_slot(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Whether to put the snapshot off until its slot is ready. A checkpoint cannot wait for the pinning."""
-        if measured.slot is SlotState.ALLOCATING:
-            return not self.is_first_late(step, measured, _FIRST_WITHIN_S)
-        return measured.slot is SlotState.PINNING and occasion is not Occasion.NEEDED
+        if measured.slot is SlotState.READY or self.is_first_late(step, measured, _FIRST_WITHIN_S):
+            return False
+        return measured.slot is SlotState.ALLOCATING or occasion is not Occasion.NEEDED
 
     def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
         """Whether the first snapshot is overdue: after one more step, it would have been put off for over `limit_s`."""

@@ -28,10 +28,13 @@ class SnapshotExchange:
     inside `timed_pause`.
     """
 
-    def __init__(self, consensus: Consensus, node_ranks: int, resumed: int, spending: Spending) -> None:
+    def __init__(
+        self, consensus: Consensus, node_ranks: int, resumed: int, spending: Spending, *, has_mirrors: bool = False
+    ) -> None:
         self._costs = AgreedCosts(spending)
         self._consensus = consensus
         self._node_ranks = node_ranks
+        self._has_mirrors = has_mirrors
 
         self._began_at = time.perf_counter()
         self._continued_at = self._began_at
@@ -150,4 +153,6 @@ class SnapshotExchange:
         """Return the delay on the host or the device, plus the time for which sealing has competed for a core."""
         # A delay beyond the duration of the copy has another cause, such as an evaluation.
         device_delay_s = min(device_s, self._uncharged_pauses_s + snapshot.overlapped_s)
-        return max(self._uncharged_pauses_s, device_delay_s) + snapshot.contended_s
+        # Each snapshot's mirror loads the training's network, so overlapping must not make those more frequent.
+        least_s = snapshot.transfer_s if self._has_mirrors else 0.0
+        return max(self._uncharged_pauses_s, device_delay_s, least_s) + snapshot.contended_s

@@ -112,7 +112,13 @@ class MemoryTier:
         self._cadence = MemoryCadence(context.settings.memory_every, resumed, node.nodes)
         """Chooses the steps: at a fixed interval, or with `memory_every: auto` as often as a budget of time allows."""
         self._base_model_wait = BaseModelWait(frozen, self._cadence, context)
-        self._exchange = SnapshotExchange(checkpoints.consensus, len(node.host_ranks), resumed, context.part(Spending))
+        self._exchange = SnapshotExchange(
+            checkpoints.consensus,
+            len(node.host_ranks),
+            resumed,
+            context.part(Spending),
+            has_mirrors=len(node.host_ranks) < origin.world_size,
+        )
         """Holds the meetings, and measures how much training time the snapshots cost."""
         self._snapshots = Snapshots(files, origin, threads, resumed)
         """Owns the two slots, and does the copying and sealing."""
@@ -290,39 +296,42 @@ class MemoryTier:
         if self._lends_to_saves:  # later saves write from a snapshot, so the initial save's copy would stay unused
             checkpoints.release_buffers()
 
+        # Pin a slot only if its size is final, and the training lasts long enough to gain from faster copies.
+        pins = self._base_model_wait.tensors_being_compared is None and cadence.pinning_pays(measured)
         if not is_previous_sealed:
-            slowest_slot = self._prepare_first_slot(state, find_omitted)
-            # Under `auto`, the cadence declines while any rank is still allocating. A later call finds the slot ready.
+            slowest_slot = self._prepare_first_slot(state, find_omitted, pins=pins)
+            # Under `auto`, the cadence declines while any rank is still preparing. A later call finds the slot ready.
             if not cadence.allows(progress.step, replace(measured, slot=slowest_slot), occasion):
                 return
 
         cadence.schedule_after_snapshot(progress.step, measured)
-        # Pin the next slot only if its size is final, and the training lasts long enough to gain from faster copies.
-        pins = self._base_model_wait.tensors_being_compared is None and cadence.pinning_pays(measured)
         self._guard.wrap(lambda: self._copy(state, find_omitted(), pins=pins))()
 
     def _find_omitted(self, state: CapturedState) -> dict[int, str]:
         """Return the frozen shards that the snapshot leaves out."""
         return self._frozen.omitted_in_memory(self._snapshots.own_shards(state)) if self._frozen is not None else {}
 
-    def _prepare_first_slot(self, state: CapturedState, find_omitted: Callable[[], Mapping[int, str]]) -> SlotState:
-        """Begin to allocate the slot of the first snapshot, or of one after a failure. Collective.
+    def _prepare_first_slot(
+        self, state: CapturedState, find_omitted: Callable[[], Mapping[int, str]], *, pins: bool
+    ) -> SlotState:
+        """Begin to prepare the slot of the first snapshot, or of one after a failure. Collective.
 
         Usually `_copy` has done that after the previous snapshot. Here it had to wait until the capture showed the
         size. Return how far the slowest rank has got.
         """
-        self._guard.wrap(lambda: self._allocate_slot(state, find_omitted()))()
+        self._guard.wrap(lambda: self._prepare_slot(state, find_omitted(), pins=pins))()
         return SlotState(max(self._checkpoints.consensus.gather_integers(int(self._preparation.state))))
 
-    def _allocate_slot(self, state: CapturedState, omitted: Mapping[int, str]) -> None:
+    def _prepare_slot(self, state: CapturedState, omitted: Mapping[int, str], *, pins: bool) -> None:
         self._preparation.cancel_and_wait()
+        self._overlap.prepare(self._device)  # this loads kernels, which is no cost of a snapshot
         try:
             slot = self._snapshots.prepare(state, omitted)
         except (CheckpointError, OSError) as error:
             self._warn_once(str(error))
         else:
             self._slots_allocated = True
-            self._preparation.start(slot)
+            self._preparation.start(slot, self._device if pins else None)
             self._preparation.wait_briefly()
 
     def _copy(self, state: CapturedState, omitted: Mapping[int, str], *, pins: bool) -> None:

@@ -4,6 +4,7 @@ A *slot* is the host memory for one snapshot of one rank. Preparing it in advanc
 """
 
 import atexit
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -13,13 +14,14 @@ import torch
 
 from zrun.core.errors import CheckpointError
 from zrun.core.guard import Guard
-from zrun.state.memory.cadence import time_to_pin
 from zrun.state.memory.measurements import SlotState
 from zrun.state.snapshot.slot import Slot
 from zrun.watch.device.threads import start_thread
 
 _BRIEF_S: Final = 0.25
 _EXIT_WAIT_S: Final = 10.0
+_PINNING_SHARE: Final = 0.5
+"""Pinning holds a lock of the GPUs' driver, so a node's ranks together pin for at most this share of the time."""
 
 
 class SlotPreparation:
@@ -39,6 +41,8 @@ class SlotPreparation:
         self._cancelled = threading.Event()
         self._state = SlotState.READY
         self._next_pin_at = 0.0
+        self._pin_s_per_byte = math.inf
+        """From the fastest piece so far. The others may have waited for the driver."""
 
     @property
     def state(self) -> SlotState:
@@ -95,5 +99,5 @@ class SlotPreparation:
                 return
             began_at = time.monotonic()
             size = slot.pin_piece()
-            # Pinning holds a lock of the driver, so the node's ranks together keep to a fixed rate.
-            self._next_pin_at = began_at + time_to_pin(size * self._node_ranks)
+            self._pin_s_per_byte = min(self._pin_s_per_byte, (time.monotonic() - began_at) / size)
+            self._next_pin_at = began_at + self._pin_s_per_byte * size * self._node_ranks / _PINNING_SHARE
