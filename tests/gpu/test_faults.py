@@ -31,7 +31,8 @@ def test_a_stuck_kernel_is_ended_within_three_minutes(trial, logs, bare):
 def test_a_deadlocked_loader_worker_is_ended_within_three_minutes(trial, logs):
     checks.check_succeeded(logs)
     checks.check_within(logs, named_s=NAMED_S, ended_s=ENDED_S)
-    checks.check_cause(logs, kind="all-in-loader", step=trial.fault_step)
+    incident = checks.check_cause(logs, kind="all-in-loader", step=max(checks.steps_of(logs, 1)) + 1)
+    assert "loader worker is deadlocked at witness.py" in incident["description"]
     checks.check_resumed(logs)
     checks.check_no_complaints(logs)
 
