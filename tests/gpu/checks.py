@@ -7,6 +7,8 @@ from tests.stories.checker import COMPLAINT
 
 SHARED_GPU = "has less free memory than before the previous attempt"
 """A true warning, since other jobs start meanwhile."""
+_UNUSED_SETTING = "has no effect on this script"
+"""Only --gpu-set causes it."""
 DISCARDED = "a snapshot was discarded"
 _ERROR = re.compile(r"\w(Error|Exception)\b.*: |NCCL WARN")
 
@@ -120,6 +122,7 @@ def check_resumed(logs, tier="memory", *, can_verify=True):
     assert attempt["resumed_step"], "the job started over"
     if steps := steps_of(logs, 2):
         assert min(steps) == attempt["resumed_step"] + 1, f"the script went on with step {min(steps)}"
+        assert attempt["first_step"] == min(steps), f"zrun says that it went on with step {attempt['first_step']}"
 
     # zrun compares the data only in repeated steps, and a snapshot may be as new as the fault.
     must_verify = can_verify and (repeated_steps(logs) > 0 or not steps)
@@ -131,7 +134,8 @@ def check_no_complaints(logs, *expected):
     """zrun has given no warning, reported no risk and switched nothing off, apart from the `expected` texts."""
     risks = [f"resume risk [{risk['code']}]: {risk['what']}" for risk in logs.verdict["resume_risks"]]
     complaints = dict.fromkeys(filter(COMPLAINT.search, (*logs.console, *logs.rank_output, *risks)))
-    unexpected = [line for line in complaints if not any(text in line for text in (SHARED_GPU, *expected))]
+    allowed = (SHARED_GPU, _UNUSED_SETTING, *expected)
+    unexpected = [line for line in complaints if not any(text in line for text in allowed)]
     assert not unexpected, "zrun complains: " + "\n    ".join(unexpected)
 
 
