@@ -145,8 +145,9 @@ def test_a_stuck_kernel_shows_without_collectives(start, wait):
 
 
 @BOTH_BACKENDS
-def test_the_heartbeat_and_the_abort_outlast_a_blocked_driver(start, torch_version):
-    stage, ranks, heartbeat = start(STUCK_AT_FIRST_LAUNCH)
+def test_the_heartbeat_and_the_abort_outlast_a_blocked_driver(start, torch_version, tmp_path):
+    log = tmp_path / "calls"
+    stage, ranks, heartbeat = start(STUCK_AT_FIRST_LAUNCH, NULL_GPU_LOG=str(log))
     await_pause(stage, ranks, "connected")
     assert_advances(heartbeat)
     (stage.folder / "connected").unlink()
@@ -158,4 +159,4 @@ def test_the_heartbeat_and_the_abort_outlast_a_blocked_driver(start, torch_versi
     await_pause(stage, ranks, "aborting")
     assert_beats(heartbeat)
     if torch_version == build.OLD_BACKEND:  # the new one first joins its watchdog, which the driver blocks
-        until("the abort", lambda: Flag.DEVICE_COLLECTIVES not in heartbeat.read().flags, 20)
+        until("the abort", lambda: "ncclCommAbort" in log.read_text(), 20)
