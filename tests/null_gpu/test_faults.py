@@ -1,6 +1,7 @@
 """A job on torch's real CUDA and NCCL code survives each fault, and the incident names the rank and the cause."""
 
 import json
+import re
 
 import pytest
 from tests.e2e.two_agents.conftest import make_cluster  # noqa: F401 - a fixture
@@ -51,6 +52,15 @@ def test_a_kill_standbys_a_stuck_kernel_and_an_ecc_error_with_fsdp(null_gpu_job)
     assert_device_of_rank_1_stuck(job, kernel)
     assert (ecc["class"], ecc["rank"]) == ("hardware", 1)
     assert_unharmed(job)
+
+
+@pytest.mark.parametrize("loop", ["plain", "group", "session", "trainer", "lightning"])
+def test_a_stuck_kernel_on_one_gpu(null_gpu_job, loop):
+    job = null_gpu_job(f"{SCRIPTS / 'one_gpu.py'} {loop}", nproc=1, env={"NULL_GPU_COUNT": "1"}, extra=IMPATIENT)
+    assert job.run(timeout=250) == 0, job.story()
+    (kernel,) = incidents(job)
+    assert re.search("device of rank 0 is stuck|kernel or a link seems stuck", kernel["description"]), job.story()
+    assert "was disabled" not in job.output()
 
 
 def test_a_kill_on_one_of_two_nodes(make_cluster, null_gpu_env, monkeypatch):  # noqa: F811
