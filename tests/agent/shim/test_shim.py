@@ -254,6 +254,9 @@ def test_a_slow_exit_is_awaited_and_a_writer_runs_meanwhile_and_ends_with_the_sh
         link = await one.start()
         await one.run("import os; os.execlp('unshare', 'unshare', '-pf', 'sh', '-c', 'echo begun; exec sleep 300')")
         (first,) = [proc for proc in one.family() if not procfs.children(proc.pid)]
+        standby = ["bash", "-c", 'exec head -c 5 <&"$0" >heard']  # the shim appends its socket's descriptor
+        link.start_standby(0, standby, dict(os.environ), str(tmp_path), tmp_path / "standby.log")
+        await one.until((tmp_path / "heard").exists)
         with subprocess.Popen(["nsenter", "-p", "-t", str(first.pid), "sleep", "300"]) as reaper:  # noqa: ASYNC220
             try:
                 await one.until(lambda: procfs.children(reaper.pid))
@@ -261,6 +264,8 @@ def test_a_slow_exit_is_awaited_and_a_writer_runs_meanwhile_and_ends_with_the_sh
                 one.heard.clear()
                 link.kill(1)
                 await one.until(lambda: any(thread.is_exiting for thread in procfs.read_threads(first.pid)))
+                link.hurry_standbys()  # they have work to do during that exit
+                await one.until(lambda: (tmp_path / "heard").read_text() == "hurry")
                 link.start_writer(1, ["/bin/sleep", "300"], {}, str(tmp_path), tmp_path / "writer.log")
                 writer = (await one.until(lambda: one.message("spawned")))["pid"]
                 await one.until(lambda: one.heard.count({"said": "alive"}) > KILL_LIMIT_S + 2)
