@@ -124,6 +124,15 @@ def test_a_restart_that_chooses_another_gpu_gives_the_context_back(stage):
 
 
 @pytest.mark.long
+def test_a_library_may_clear_the_environment_for_a_moment(stage):
+    stage.env["CUDA_VISIBLE_DEVICES"] = "0,1"
+    write_script(stage, after="saved = {**os.environ}; os.environ.clear(); os.environ.update(saved)")
+    assert stage.run("train.py") == 0, stage.story()
+    assert restart(stage) == [[1], [1]]
+    assert stage.notes("warning") == []
+
+
+@pytest.mark.long
 def test_a_restart_that_sets_a_new_variable_of_cuda_starts_over(stage):
     write_script(stage, before="if is_restart: os.environ['CUDA_VISIBLE_DEVICES'] = '1,0'")
     assert stage.run("train.py") == 0, stage.story()

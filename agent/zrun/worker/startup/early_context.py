@@ -190,7 +190,8 @@ class EarlyContext:
         if event == "os.fork" or rank.is_forked_child:
             return
         name, value = _read_change(arguments)
-        known_values = {self._initial_env.get(name), self._later_variables.get(name, self._initial_env.get(name))}
+        # A removal does not count, because libraries such as Accelerate clear the whole environment for a moment.
+        known_values = {None, self._initial_env.get(name), self._later_variables.get(name)}
         cuda = sys.modules.get("torch.cuda")
         if not name.startswith("CUDA_") or value in known_values or (cuda is not None and cuda.is_initialized()):
             return
