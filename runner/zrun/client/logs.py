@@ -15,6 +15,7 @@ from zrun.core import stdio
 from zrun.core.errors import NotFoundError, UnreachableError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.decisions.views.schema import IncidentSummary
 from zrun.formats.logs import files, merge
 from zrun.formats.logs.files import Line
@@ -37,7 +38,9 @@ def read_logs(
         yield from _from_coordinator(target, wanted, attempt, tail, first_error, follow)
         return
 
+    reads.check_readable(target.folder.root / "logs")
     attempts = _choose_attempts(target.folder, attempt)
+    _check_readable(target.folder, attempts, wanted)
     only_attempt = _number(attempt)
     if not follow:  # when following, a rank's log may still appear
         _check_ranks(target.folder, attempts, wanted)
@@ -88,6 +91,15 @@ def _choose_attempts(folder: RunFolder, attempt: str | None) -> list[int]:
 def _number(attempt: str | None) -> int | None:
     """Return the requested attempt number, or None for the latest or all attempts."""
     return None if attempt in {None, "all"} else int(attempt or 0)
+
+
+def _check_readable(folder: RunFolder, attempts: list[int], wanted: Filter) -> None:
+    """Raise OSError if a requested log cannot be opened. Its readers would take it for an empty one."""
+    for attempt in attempts:
+        reads.check_readable(folder.attempt_logs(attempt))
+        for rank in files.ranks(folder, attempt):
+            if wanted.ranks is None or rank in wanted.ranks:
+                reads.check_readable(folder.rank_log(attempt, rank))
 
 
 def _check_ranks(folder: RunFolder, attempts: list[int], wanted: Filter) -> None:

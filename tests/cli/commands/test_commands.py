@@ -1,5 +1,6 @@
 """Output, `--json`, exit codes and lazy imports of the smaller commands."""
 
+import errno
 import fcntl
 import itertools
 import json
@@ -253,6 +254,46 @@ def test_ls_tells_runs_apart_and_shows_the_first_start_the_loss_and_the_disk_use
     row = json.loads(capsys.readouterr().out)[1]
     assert row["command"].endswith("--hub_token '[secret]' --lr 0.1")
     assert (row["submitted"], row["disk_exact"]) == ("2020-06-15T12:00:00Z", True)
+
+
+@pytest.mark.parametrize("swept", ["lr=", "+optim/lr=", "--config=configs/" + "a-long-folder/" * 5])
+def test_ls_shows_the_swept_value_behind_other_differing_arguments(make_run, capsys, swept):
+    make_run("train-0000aa", state="SUCCEEDED", spec={"run": ["train.py"]})
+    for number, (steps, value) in enumerate(itertools.product((100, 200, 300), ("0.01", "0.003"))):
+        fixed = [f"{name}={steps}" for name in ("max_steps", "eval_every", "save_every", "warmup_steps")]
+        make_run(f"train-0000b{number}", state="SUCCEEDED", spec={"run": ["train.py", *fixed, swept + value]})
+    assert main(["ls"]) == 0
+    shown = capsys.readouterr().out
+    assert (shown.count(f"{swept}0.01 "), shown.count(f"{swept}0.003 ")) == (3, 3)
+
+
+@pytest.mark.parametrize(
+    ("command", "forbidden"),
+    [("logs", ""), ("logs", "logs/attempt-1"), ("logs", "logs/attempt-1/rank-0.jsonl"), ("events", "")],
+)
+def test_logs_and_events_fail_if_they_cannot_read_the_run(make_run, capsys, monkeypatch, command, forbidden):
+    folder = make_run("gpt2-0000aa", state="FAILED")
+    assert main([command]) == 0  # nothing was written yet
+    folder.attempt_logs(1).mkdir(parents=True)
+    folder.rank_log(1, 0).touch()
+    real_open = os.open
+
+    def refuse(path, *arguments, **options):
+        if Path(path).is_relative_to(folder.root / forbidden):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
+        return real_open(path, *arguments, **options)
+
+    monkeypatch.setattr(os, "open", refuse)
+    assert main([command]) == Exit.OWN_FAILURE
+    assert "Permission denied" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("owner", "is_branch"), [("gpt2-0000aa", True), ("low-0000bb", False)])
+def test_status_names_the_parent_of_a_branch(make_run, capsys, owner, is_branch):
+    path = f"/runs/{owner}/checkpoints/step-004000"
+    make_run("low-0000bb", state="STOPPED", parent_checkpoint=path)
+    assert main(["status"]) == 0
+    assert (f"branched from {path}" in capsys.readouterr().out) == is_branch
 
 
 def test_ls_stops_measuring_when_its_time_is_up(make_run, capsys, monkeypatch):

@@ -10,7 +10,7 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -122,6 +122,12 @@ def is_link(path: Path) -> bool:
     """Whether `path` is a symbolic link. Raises OSError if the storage cannot tell."""
     status = find_status(path, follow_links=False)
     return status is not None and stat.S_ISLNK(status.st_mode)
+
+
+def check_readable(path: Path) -> None:
+    """Raise OSError unless the file or folder can be opened, or is known not to exist."""
+    with suppress(*ABSENT):
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
 
 
 def list_folder(folder: Path) -> list[Path]:

@@ -544,6 +544,8 @@ class JobVerdict(JobProgress):
     checkpoints: list[CheckpointStatus]
     script_checkpoint: NotRequired[SavedStatus | None]
     saved: NotRequired[SavedStatus | None]
+    parent_checkpoint: NotRequired[str | None]
+    """The path of the checkpoint from which the job has begun, if zrun knows of one."""
     resume_point: NotRequired[ResumePointStatus | None]
 
     # Restarts, problems and measurements.

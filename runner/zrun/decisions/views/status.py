@@ -139,6 +139,12 @@ def verdict_view(
     return {**view, "nodes": [{**node, "heard_s": None} for node in view["nodes"]]}
 
 
+def _parent_checkpoint(job: Job) -> str | None:
+    """An attempt that has ended before its restore says nothing of where the job begins."""
+    begun = (attempt for attempt in job.attempts if attempt.resumed_from or attempt.first_step)
+    return next((attempt.resumed_from for attempt in begun), None)
+
+
 def _shared_keys(
     job: Job,
     now: float | None,
@@ -177,6 +183,7 @@ def _shared_keys(
         "checkpoints": checkpoints_view(job, _node_snapshots(job, nodes)),
         "script_checkpoint": script_checkpoint(job),
         "saved": saved_view(job),
+        "parent_checkpoint": _parent_checkpoint(job),
         "resume_point": resume_point_view(
             job,
             None if now is None else common_snapshot_step(_node_snapshots(job, nodes)),

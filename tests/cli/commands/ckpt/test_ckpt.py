@@ -189,6 +189,13 @@ def test_ls_names_the_scripts_own_newest_checkpoint(make_run, tmp_path, capsys):
         assert (f"own newest checkpoint is of step 100: {tmp_path}" in capsys.readouterr().err) == named
 
 
+def test_export_without_a_checkpoint_points_to_the_scripts_own(make_run, tmp_path, capsys):
+    own = {"step": 100, "tier": "script", "path": str(tmp_path)}
+    make_run("gpt2-0000aa", state="SUCCEEDED", checkpoints=[], script_checkpoint=own)
+    assert main(["ckpt", "export", "gpt2", "--format", "hf"]) != 0
+    assert f"own newest checkpoint is of step 100: {tmp_path}" in capsys.readouterr().err
+
+
 def test_ls_survives_a_save_that_begins_while_it_lists(run, capsys, monkeypatch):
     def list_and_begin_save(*arguments):
         leftovers = list_leftovers(*arguments)

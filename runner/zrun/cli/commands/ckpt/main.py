@@ -75,12 +75,18 @@ def ls(where: str | None, as_json: bool) -> int:
         ]
         console.put(console.table(head, cells))
 
-    # Also name the newest checkpoint that the script itself has written, if it still exists.
+    if own_save := _describe_own_save(where):
+        console.say(f"zrun: {own_save}")
+    return 0
+
+
+def _describe_own_save(where: str | None) -> str:
+    """Name the newest checkpoint that the job's script itself has written, if it still exists."""
     with suppress(ZrunError):  # `where` may be a directory instead of a job
         job = find(where)
         if save := decode_status(without_deleted(job.verdict_json(), job.folder))["script_checkpoint"]:
-            console.say(f"zrun: the script's own newest checkpoint is of step {save['step']}: {save['path']}")
-    return 0
+            return f"the script's own newest checkpoint is of step {save['step']}: {save['path']}"
+    return ""
 
 
 @ckpt.command("verify", short_help="Verify checksums; exit 1 if a checkpoint is corrupt.")
@@ -168,7 +174,12 @@ def export(
         raise UsageError("--config requires --format hf")
 
     directory = resolve_directory(where)
-    checkpoint = select_checkpoint(directory, where, step)
+    try:
+        checkpoint = select_checkpoint(directory, where, step)
+    except NotFoundError as error:
+        if own_save := _describe_own_save(where):
+            raise NotFoundError(str(error), f"{own_save}; it needs no export") from None
+        raise
     if checkpoint.manifest is None or checkpoint.state != "complete":
         raise NotFoundError(f"the checkpoint of step {checkpoint.step} is {checkpoint.state}: {checkpoint.reason}")
     target = to or Path(f"{checkpoint.manifest.name}-{checkpoint.path.name}")

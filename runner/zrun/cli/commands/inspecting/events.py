@@ -14,6 +14,7 @@ from zrun.cli.output.story import Story, format_fields, record_name
 from zrun.client.logs import MAX_REMOTE_LINES, is_over
 from zrun.client.lookup import Target
 from zrun.core.errors import UnreachableError
+from zrun.core.storage import reads
 from zrun.formats.logs import files
 from zrun.formats.logs.follow import FileFollower
 
@@ -59,6 +60,7 @@ def events(target: Target, follow: bool, tail: int, internal: bool, as_json: boo
                 show(new_records)
         return 0
 
+    reads.check_readable(target.folder.events)
     follower = FileFollower(target.folder.events, at_end=bool(tail), may_have_gap=False)
     if tail:
         show(_read_last_records(target.folder.events, follower.end, tail + _CONTEXT_LINES, make_converter), tail)

@@ -39,8 +39,10 @@ UNKNOWN: Final = "UNKNOWN"
 """The state shown for a job whose coordinator does not respond, or whose nodes do not report."""
 _DEFAULT_ROWS: Final = 30
 _MOST_NAMED: Final = 3
+_ARGUMENTS_WIDTH: Final = 50
+_LONGEST_OPTION: Final = 120
 _BEFORE_OPTION: Final = re.compile(
-    r" (?=--?[a-zA-Z]|[\w.]+=)"  # a space before an option or a `key=value` word
+    r" (?=--?[a-zA-Z]|\+*[\w./]+=)"  # a space before an option or a `key=value` word
     r"(?=(?:[^']*'[^']*')*[^']*$)"  # that is outside quotes, because an even number of them follows
 )
 _FOLDER_OF_PROGRAM: Final = re.compile(r"^/\S*/")
@@ -226,18 +228,39 @@ def _tell_apart(rows: list[dict[str, Any]]) -> Iterator[str]:
     An absolute path of the program, as a tool gives it, would fill the column. It is cut down to the file's name.
     """
     parts = [_BEFORE_OPTION.split(row["command"]) for row in rows]
-    common_parts: dict[str, set[str]] = {}
+    parts_by_name: dict[str, list[set[str]]] = {}
+    positions = []
     for row, own_parts in zip(rows, parts, strict=True):
-        common_parts.setdefault(row["name"], set(own_parts)).intersection_update(own_parts)
+        namesakes = parts_by_name.setdefault(row["name"], [])
+        positions.append(len(namesakes))
+        namesakes.append(set(own_parts))
+    common_parts = {name: set.intersection(*namesakes) for name, namesakes in parts_by_name.items()}
 
-    for row, own_parts in zip(rows, parts, strict=True):
+    for row, own_parts, position in zip(rows, parts, positions, strict=True):
         differing = [part for part in own_parts if part not in common_parts[row["name"]]]
-        if 0 < len(differing) < len(own_parts):
-            yield " ".join(["…", *differing])
-        elif differing:  # in every part, so the program's folder may be what tells the runs apart
-            yield row["command"]
+        if not differing:
+            yield console.one_line(_FOLDER_OF_PROGRAM.sub("…/", row["command"]), _ARGUMENTS_WIDTH)
+            continue
+        # If every part differs, the program's folder may be what tells the runs apart.
+        text = " ".join(["…", *differing]) if len(differing) < len(own_parts) else row["command"]
+        if len(text) <= _ARGUMENTS_WIDTH:
+            yield console.one_line(text)
         else:
-            yield _FOLDER_OF_PROGRAM.sub("…/", row["command"])
+            neighbours = parts_by_name[row["name"]][max(0, position - _DEFAULT_ROWS) : position + _DEFAULT_ROWS]
+            yield _shorten(differing, set(own_parts), neighbours)
+
+
+def _shorten(differing: list[str], own_parts: set[str], neighbours: list[set[str]]) -> str:
+    """Begin with the options that tell a run from the most similar ones, so that the cut does not hide them."""
+    distances = [(len(own_parts ^ other), other) for other in neighbours]
+    # For each option, the distance to the most similar run that lacks it.
+    nearest = {
+        part: min((distance for distance, other in distances if part not in other), default=sys.maxsize)
+        for part in differing
+    }
+    ordered = sorted(differing, key=nearest.__getitem__)
+    width = max(_ARGUMENTS_WIDTH, min(len(f"… {ordered[0]} …"), _LONGEST_OPTION))
+    return console.one_line(" ".join(["…", *ordered]), width)
 
 
 def _cells(row: dict[str, Any], arguments: str) -> list[str]:
@@ -250,7 +273,7 @@ def _cells(row: dict[str, Any], arguments: str) -> list[str]:
         str(row["attempt"] or "-"),
         f"{datetime.fromisoformat(started).astimezone():%Y-%m-%d %H:%M}" if started else "-",
         ("≥" if row["disk_bytes"] and not row["disk_exact"] else "") + console.size(row["disk_bytes"]),
-        console.one_line(arguments, 50) or "-",
+        arguments or "-",
         "" if row["state"] == JobState.SUCCEEDED else console.one_line(str(row["reason"]), 60),
     ]
 

@@ -86,6 +86,7 @@ def describe_status(view: StatusView) -> list[str]:
         *_ranks(view),
         *_shortened(_hardware(view["nodes"])),
         *_skipped_batches(view),
+        *_parent(view),
         *_shortened(_history(view)),
         *_resume_point(view),
         *_newest_checkpoint(view),
@@ -157,6 +158,14 @@ def _findings(view: StatusView) -> list[str]:
         *_shortened(list(still_slow.values())),
         *(text for finding in others[-5:] for text in finding_lines(finding)),
     ]
+
+
+def _parent(view: StatusView) -> list[str]:
+    """Name the checkpoint from which a branch has begun. In the usual place, its path has the parent's id."""
+    path = view["parent_checkpoint"]
+    if not path or view["job"] in path.split("/"):  # its own, if the first attempts' progress was never reported
+        return []
+    return [console.escape_control_characters(f"branched from {path}")]
 
 
 def _history(view: StatusView) -> list[str]:
