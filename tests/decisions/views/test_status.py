@@ -99,6 +99,13 @@ def test_a_running_job_shows_its_ranks() -> None:
     assert first["collective"] is None
 
 
+@pytest.mark.parametrize(("step", "parent"), [(0, None), (40, "/ckpt/step-000040")])
+def test_the_parent_is_the_checkpoint_from_which_the_job_has_begun(step: int, parent: str | None) -> None:
+    play = Playbook(None)
+    play.given(submitted(play.spec), heard("a"), heard("a", "running", 1), started(1, step))
+    assert verdict_view(play.job)["parent_checkpoint"] == parent
+
+
 def test_everything_shown_is_json() -> None:
     play = crashed()
     nodes = now_at(row(0, progress_age_s=float("inf"), step_s=float("nan")), row(1))
