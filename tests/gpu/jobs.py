@@ -15,8 +15,8 @@ from pathlib import Path
 from tests.e2e.conftest import Job
 
 SCRIPTS = Path(__file__).with_name("scripts")
-_WITHIN_S = 300.0
-"""The limit of each wait. The longest is for a hang of three minutes and the restart after it."""
+_WITHIN_S = 450.0
+"""The limit of each wait. The longest is for a whole job with a hang of three minutes."""
 _SMALL_FILE_BYTES = 1 << 20
 _NOT_KEPT = {"checkpoints", "compile-cache", "preserved", "token"}
 _STAMP_WIDTH = 14
