@@ -177,6 +177,17 @@ def test_a_patch_that_an_edit_adds_to_a_projects_module_comes_before_the_next_im
     assert [json.loads(line)[1][0] for line in job.out().splitlines()] == [1, 2]
 
 
+def test_a_standby_does_not_run_a_projects_module_whose_import_has_failed(job):
+    write_project(job, between="try:\n    import optional\nexcept ImportError:\n    pass")
+    (source := job.folder / "source").mkdir()
+    (source / "optional.py").write_text("LOG = open('ran', 'a').write('x')\nimport absent")
+    job.env["PYTHONPATH"] += f":{source}"
+    assert job.run("train.py") == 0, job.story()
+    assert job.become() == 0, job.story()
+    assert (job.folder / "ran").read_text() == "xx"
+    assert json.loads(job.out().splitlines()[-1])[0] == [True, True]
+
+
 def test_a_record_of_an_earlier_release_allows_no_imports_of_a_projects_modules(job):
     write_project(job, entry="import first")
     assert job.run("train.py") == 0, job.story()

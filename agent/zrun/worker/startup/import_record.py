@@ -33,7 +33,7 @@ from zrun.core.strings.redact import Redactor
 from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
 from zrun.worker.startup.early_context import CudaStart, CudaStartRecorder
-from zrun.worker.startup.own_code import Executed, OwnCodeTracker
+from zrun.worker.startup.own_code import Executed, OwnCodeTracker, users_file
 
 FILE: Final = "imports-{}.json"
 """The record's name in the node's directory. The placeholder is the local rank."""
@@ -153,6 +153,8 @@ class _SeenImport(NamedTuple):
     """The modules that it has imported in turn."""
     executed: list[Executed]
     """The user's code that has run since the previous outermost import."""
+    path: Sequence[str] | None
+    """Where the module was looked for."""
 
 
 class ImportRecorder:
@@ -204,7 +206,7 @@ class ImportRecorder:
         if is_importing():
             with contextlib.suppress(FileNotFoundError):  # the working directory was removed
                 outermost = self._state.describe_before_import(name)
-                self._imports.append(_SeenImport(outermost, nested=[], executed=self._own_code.advance(name, path)))
+                self._imports.append(_SeenImport(outermost, [], self._own_code.advance(name, path), path))
 
     def poll(self, at_boundary: bool) -> None:
         """Write the record if it has grown, and for the last time once a step has completed.
@@ -231,7 +233,7 @@ class ImportRecorder:
         imports = []
         executed = []
         latest: dict[str, Executed] = {}
-        for outermost, nested, files in self._imports[:]:
+        for outermost, nested, files, path in self._imports[:]:
             latest |= {code.file: code for code in files}
             # A standby must get no secret, and must not import a library that in turn imports the user's code. The
             # record ends before such an import, so the restarted script does that one and all later ones itself.
@@ -239,7 +241,9 @@ class ImportRecorder:
             if has_secret or any(map(own_modules.is_user_module, nested[:])):
                 break
             # The user's own module is merely skipped. The libraries that it imports count as outermost ones.
-            if not own_modules.is_user_module(outermost.module) and not own_modules.is_user_package(outermost.package):
+            is_users = own_modules.is_user_module(outermost.module) or own_modules.is_user_package(outermost.package)
+            has_failed = outermost.module not in sys.modules
+            if not is_users and not (has_failed and users_file(outermost.module, path)):
                 imports.append(outermost)
                 executed.append([*latest.values()])
                 latest = {}

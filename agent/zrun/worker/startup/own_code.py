@@ -62,21 +62,22 @@ class OwnCodeTracker:
 
     def advance(self, module: str, path: Sequence[str] | None) -> list[Executed]:
         """Return what has run since the last call. `module` is about to be imported from the finder's `path`."""
-        ended = [*self._running, *self._latest_files()]
+        ended = [*self._running]
+        if self._latest is not None and (latest_file := users_file(*self._latest)):
+            ended.append(latest_file)
         self._latest = module, path
         self._running = _running_lines()
         lines: dict[str, int | None] = {**dict.fromkeys(ended), **self._running}
         return [Executed(file, self._first_version(file), line) for file, line in lines.items()]
 
-    def _latest_files(self) -> list[str]:
-        if self._latest is None:
-            return []
-        name, path = self._latest
-        file = own_modules.file_of(name)
-        # A module whose import has failed is not in sys.modules, but has run up to its error.
-        if name not in sys.modules and (spec := PathFinder.find_spec(name, path)):
-            file = spec.origin
-        return [file] if file and own_modules.is_user_file(file) else []
+
+def users_file(name: str, path: Sequence[str] | None) -> str | None:
+    """Return the file of a module that the script has imported from the finder's `path`, if it is the user's."""
+    file = own_modules.file_of(name)
+    # A module whose import has failed is not in sys.modules, but has run up to its error.
+    if name not in sys.modules and (spec := PathFinder.find_spec(name, path)):
+        file = spec.origin
+    return file if file and own_modules.is_user_file(file) else None
 
 
 def _running_lines() -> dict[str, int]:
