@@ -128,9 +128,11 @@ class ReadQueue:
             for read in self._reads:
                 read.wait()
             # Together, since each transfer of checksums waits for the device.
-            found = device_digests({index: read.into for index, read in enumerate(self._reads) if read.check is None})
+            computed_digests = device_digests(
+                {index: read.into for index, read in enumerate(self._reads) if read.check is None}
+            )
             for index, read in enumerate(self._reads):
-                read.complete(found.get(index))
+                read.complete(computed_digests.get(index))
         except BaseException:
             self.close()
             raise
@@ -192,7 +194,7 @@ class ReadQueue:
         return self._uploaders[device]
 
 
-class _Part(NamedTuple):
+class _ReadPart(NamedTuple):
     """The bytes [start, end) of a read, and the hasher that must be given them, if any."""
 
     start: int
@@ -200,31 +202,31 @@ class _Part(NamedTuple):
     hasher: digests.Hasher | None
 
 
-def _split(source: StoredRange, part_bytes: int) -> tuple[digests.SplitCheck | None, list[_Part]]:
+def _split(source: StoredRange, part_bytes: int) -> tuple[digests.SplitCheck | None, list[_ReadPart]]:
     """Return the check of a read, or None for a device digest, and the parts that threads may read at once."""
     size = source.end - source.start
     if is_device_digest(source.digest):
-        return None, [_Part(start, min(start + part_bytes, size), None) for start in range(0, size, part_bytes)]
+        return None, [_ReadPart(start, min(start + part_bytes, size), None) for start in range(0, size, part_bytes)]
     try:
         check = digests.SplitCheck(source.digest, size, part_bytes)
     except ValueError as error:
         raise CheckpointError(f"{source.what}: digest {source.digest[:40]!r} uses an unknown algorithm") from error
-    return check, [_Part(*part) for part in check.parts]
+    return check, [_ReadPart(*part) for part in check.parts]
 
 
-def _read_part(source: StoredRange, into: torch.Tensor, part: _Part) -> None:
+def _read_part(source: StoredRange, into: torch.Tensor, part: _ReadPart) -> None:
     view = view_of(into)[: part.end]
     for start in range(part.start, part.end, source.file.preferred_read_size):
         _read_block(source, part, start, view[start : start + source.file.preferred_read_size])
 
 
-def _upload_part(source: StoredRange, into: torch.Tensor, uploader: Uploader, part: _Part) -> None:
+def _upload_part(source: StoredRange, into: torch.Tensor, uploader: Uploader, part: _ReadPart) -> None:
     for start in range(part.start, part.end, BUFFER_BYTES):
         with uploader.buffer_for(into[start : min(start + BUFFER_BYTES, part.end)]) as buffer:
             _read_block(source, part, start, buffer)
 
 
-def _read_block(source: StoredRange, part: _Part, start: int, block: memoryview) -> None:
+def _read_block(source: StoredRange, part: _ReadPart, start: int, block: memoryview) -> None:
     fill_from(source.file, source.start + start, block, source.what)
     if part.hasher is not None:
         part.hasher.update(block)

@@ -73,7 +73,7 @@ class SideStream:
         return record_event(self.device, self._module.Event(enable_timing=True))
 
 
-class _Group(NamedTuple):
+class _VerifiedTogether(NamedTuple):
     """Tensors of a copy, by index, that are verified together: a pack of small ones, or one large one."""
 
     indices: list[int]
@@ -104,7 +104,7 @@ class SideCopy:
         sources = [source for _, source in pairs]
         self._addresses = [source.data_ptr() for source in sources]
         """Where each source's memory was at the start. Another address means that the script has freed it."""
-        self._groups = [_Group(pack, gets_device_digest(sources[pack[0]])) for pack in find_packs(sources)]
+        self._groups = [_VerifiedTogether(pack, gets_device_digest(sources[pack[0]])) for pack in find_packs(sources)]
         self._sums = Checksums([pack for group in self._groups for pack in group.packs_in(sources)])
         self._checksums_event = record_event(device)
         """The device event that follows the checksums."""
