@@ -87,6 +87,30 @@ dist.all_reduce(values)
 controls.first_launch()
 """
 
+EACH_CALL_BLOCKED = """
+import threading
+from zrun.watch.objects import devices
+
+def start_thread(call, *arguments):
+    thread = threading.Thread(target=call, args=arguments, daemon=True)
+    thread.start()
+    time.sleep(0.2)
+    return thread
+
+device = torch.device("cuda", 0)
+controls.busy(3600)
+event = devices.record_event(device)
+start_thread(controls.first_launch)
+threads = [
+    start_thread(devices.is_event_done, event),
+    start_thread(devices.is_capturing, devices.current_stream(device)),
+    start_thread(devices.gpus_with_context),
+    *(start_thread(call, device) for call in (devices.bind_thread, devices.record_event, devices.wait_for_driver)),
+]
+assert all(thread.is_alive() for thread in threads)
+pause("blocked")
+"""
+
 
 @pytest.fixture
 def start(make_stage, null_gpu_env):  # noqa: F811
@@ -142,6 +166,11 @@ def test_a_stuck_kernel_shows_without_collectives(start, wait):
     assert state.device_stalled
     assert not state.may_wait_in_collective
     assert Flag.DEVICE_COLLECTIVES not in state.flags
+
+
+def test_each_call_of_zruns_threads_blocks_without_the_gil(start):
+    stage, ranks, _ = start(EACH_CALL_BLOCKED)
+    await_pause(stage, ranks, "blocked")
 
 
 @BOTH_BACKENDS
