@@ -3,7 +3,7 @@ from unittest.mock import Mock
 import pytest
 
 from zrun.capture.resuming.files import PrologueFiles
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.watch.process.file_events import FileEvent, Operation
 
 
 @pytest.mark.parametrize(("operation", "is_refused"), [(Operation.WRITE, False), (Operation.REMOVE_TREE, True)])

@@ -14,7 +14,7 @@ from zrun.capture.variables.restoring import building, filling
 from zrun.capture.variables.views.view import Kind
 from zrun.core.errors import UnreadableError
 from zrun.core.storage import reads
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.watch.process.file_events import FileEvent, Operation
 
 
 @pytest.fixture

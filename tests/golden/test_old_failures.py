@@ -21,10 +21,10 @@ from zrun.formats.script_saves import output_folders
 from zrun.formats.step_records import Part, compare
 from zrun.restart.resume import failed_loads
 from zrun.restart.script_saves.earlier_output.own_folders import OwnFolders
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.recording.uncounted_saves import UncountedSaves
 from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.state.resume import state_sequence
+from zrun.watch.process.file_events import FileEvent, Operation
 
 __all__ = ["ledger", "run"]
 

@@ -14,7 +14,7 @@ from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.injected_faults import Drill
 from zrun.restart.script_saves.appends import Appends
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.watch.process.file_events import FileEvent, Operation
 
 __all__ = ["install", "start"]
 

@@ -9,8 +9,8 @@ from zrun.capture.resuming.files_ahead import FilesAhead
 from zrun.capture.resuming.protected_files import ProtectedFiles
 from zrun.capture.saving.file_changes import CHANGED, ChangeRecorder
 from zrun.formats.script_saves.file_types import Kind
-from zrun.restart.script_saves.file_events import FileEvent
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent
 
 
 class ChangedFiles:

@@ -24,8 +24,8 @@ from zrun.core.guard import summarize
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.restart.script_saves import hooks
-from zrun.restart.script_saves.file_events import FileEvent
 from zrun.watch.errors import report
+from zrun.watch.process.file_events import FileEvent
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.sigterm import EndedByAgent
 from zrun.watch.steps.training import training_of

@@ -15,8 +15,9 @@ from zrun.capture.saving.logs import open_files, path_of
 from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import Kind
-from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.restart.script_saves.own_files import is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent, Operation
 
 
 class PrologueFiles:

@@ -21,8 +21,8 @@ from zrun.capture.refusal import RefusalError
 from zrun.capture.resuming import exits
 from zrun.capture.script import frames
 from zrun.core.storage import reads
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import training_of
 
 

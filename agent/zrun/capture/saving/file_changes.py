@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.storage import reads
-from zrun.restart.script_saves.file_events import is_the_scripts
+from zrun.restart.script_saves.own_files import is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.watch.steps.training import training_of
 

@@ -14,8 +14,9 @@ from typing import Any, Final
 
 from zrun.capture.saving import script_logs
 from zrun.core.strings.formatting import format_list
-from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.restart.script_saves.own_files import is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent, Operation
 
 LOG: Final = "loop-log"
 """A ledger event: the script adds to this file."""

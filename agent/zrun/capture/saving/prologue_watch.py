@@ -8,8 +8,9 @@ import sys
 from pathlib import Path
 
 from zrun.capture.script.nest import Nest
-from zrun.restart.script_saves.file_events import FileEvent, is_the_scripts
+from zrun.restart.script_saves.own_files import is_the_scripts
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent
 
 
 class PrologueWatch:

@@ -21,7 +21,7 @@ from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo
 from zrun.core.hooks.patches import acquire
 from zrun.restart.script_saves import hooks
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 
 _installed: "list[ScriptLogs]" = []

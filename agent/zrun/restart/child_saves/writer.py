@@ -28,8 +28,9 @@ from zrun.restart.child_saves.earlier_saves import is_in_series, ranks_save_weig
 from zrun.restart.child_saves.preservation import ChildPreserver
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.contents import Trained, contents_of
-from zrun.restart.script_saves.file_events import Operation, event_of, path_of_file
+from zrun.restart.script_saves.resolving import event_of
 from zrun.watch.objects import digests
+from zrun.watch.process.file_events import Operation, path_of_file
 from zrun.watch.steps.training import training_of
 
 _MAX_WAITING_ENTRIES: Final = 16

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.restart.script_saves.file_events import is_cache
+from zrun.restart.script_saves.own_files import is_cache
 from zrun.watch.process import own_modules
 
 _DOCUMENT_SUFFIXES: Final = (".md", ".markdown", ".rst", ".adoc")

@@ -20,7 +20,8 @@ from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves.file_types import is_metrics
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves.file_events import FileEvent, Operation, list_own_folders
+from zrun.restart.script_saves.own_files import list_own_folders
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 

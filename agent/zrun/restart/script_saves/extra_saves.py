@@ -19,10 +19,10 @@ from zrun.formats.checkpoint.deletion import Occasion, SavedState
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves.digest import take_digest
 from zrun.restart.script_saves.extra_record import ExtraRecord, describe_changes, find_rewritten, stamp_of
-from zrun.restart.script_saves.file_events import FileEvent
 from zrun.restart.script_saves.inventory import take_inventory
 from zrun.restart.script_saves.scratch_folders import ScratchFolders
 from zrun.restart.script_saves.user_requests import UserRequests
+from zrun.watch.process.file_events import FileEvent
 from zrun.watch.rank.context import RankContext
 
 _SAVED: Final = "extra-save"

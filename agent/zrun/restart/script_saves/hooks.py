@@ -26,16 +26,17 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import held_files, own_errors, refused_classes, repeated_training
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
-from zrun.restart.script_saves.file_events import FileEvent, Operation, event_of, linking_of, real_path
 from zrun.restart.script_saves.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
+from zrun.restart.script_saves.resolving import event_of, linking_of
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.script_saves.tracking_guard import warn_of_earlier_end
 from zrun.restart.verify.resume import Reload
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.errors import failed_writes
 from zrun.watch.errors.report import exit_code_of
+from zrun.watch.process.file_events import FileEvent, Operation, real_path
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.training import training_of

@@ -20,10 +20,10 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
 from zrun.restart.script_saves import contents, hooks, room
-from zrun.restart.script_saves.file_events import FileEvent, Operation, path_of_file, real_path
 from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.restart.script_saves.recording.archives import Archives
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent, Operation, path_of_file, real_path
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import training_of

@@ -7,8 +7,8 @@ from typing import Final
 
 from zrun.formats.script_saves import file_types, saves
 from zrun.formats.script_saves.file_types import Kind
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.resumption.shell import Resumption
+from zrun.watch.process.file_events import FileEvent, Operation
 
 _MAX_FILES: Final = 256
 

@@ -29,11 +29,12 @@ from zrun.formats.script_saves import history, kept_files, originals
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.originals import Originals, Version, version_of
-from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.restart.script_saves.own_files import is_the_scripts
 from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.beginning import is_reset_fatal
 from zrun.restart.verify.verification import verifier_of
+from zrun.watch.process.file_events import FileEvent, Operation
 
 _MAX_NOTED: Final = 1000
 """Further files that the process creates or appends to get no record."""

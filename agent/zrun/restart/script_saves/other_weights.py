@@ -19,8 +19,8 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.save_replay import replay_saves
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent, Operation
 
 _PRESERVED: Final = "preserved-for-other-weights"
 """A ledger event: that checkpoint's files are about to be linked or copied into one of the `folders`."""

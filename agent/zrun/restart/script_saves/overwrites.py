@@ -16,7 +16,7 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.formats.script_saves.saves import Save
 from zrun.restart.script_saves import staging
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import StepSource, training_of
 

@@ -29,9 +29,9 @@ from zrun.formats.script_saves import file_types, kept_files, replaced_saves
 from zrun.formats.script_saves.saves import pattern
 from zrun.formats.script_saves.ultralytics_calls import replay_calls
 from zrun.restart.script_saves import room
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.recording.series import OtherSaves, may_hold_training
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import StepSource, training_of
 
 _KEPT_ATTEMPTS: Final = 3

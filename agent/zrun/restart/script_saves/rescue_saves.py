@@ -15,9 +15,9 @@ from zrun.core import env
 from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files, rescue_files
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.watch.errors import report, unwinding
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 
 

@@ -17,8 +17,8 @@ from zrun.core import env
 from zrun.core.hooks.dynamo import Observation
 from zrun.core.hooks.patches import Patches
 from zrun.restart.script_saves import hooks, refused_classes
-from zrun.restart.script_saves.file_events import real_path
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process.file_events import real_path
 from zrun.watch.rank.context import RankContext
 
 _CLASSES: Final = (argparse.Namespace, SimpleNamespace, PosixPath, PurePosixPath)

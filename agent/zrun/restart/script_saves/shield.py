@@ -24,8 +24,8 @@ from zrun.core import env
 from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.held_files import HELD, RELEASED, put_back, remove_place
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import training_of
 
 _FILE_CLOCK: Final = 5

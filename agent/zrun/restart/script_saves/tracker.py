@@ -23,10 +23,10 @@ from zrun.restart.script_saves import held_files, rescue_saves
 from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
-from zrun.restart.script_saves.file_events import FileEvent, Operation, list_own_folders
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.missed_files import add_missed_files
 from zrun.restart.script_saves.overwrites import OverwriteWarning
+from zrun.restart.script_saves.own_files import list_own_folders
 from zrun.restart.script_saves.recording.backups import Backups
 from zrun.restart.script_saves.recording.operations import FileOperations
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
@@ -36,6 +36,7 @@ from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.restart.script_saves.save_to_pass import SaveToPass
 from zrun.restart.script_saves.tracking_guard import TrackingGuard
 from zrun.restart.verify.verification import verifier_of
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import training_of

@@ -189,7 +189,7 @@ def report_reads(start: WorkerStart, names: list[str]) -> None:
     if start.handover is None:  # saves are not tracked
         return
     from zrun.restart.script_saves import hooks
-    from zrun.restart.script_saves.file_events import FileEvent, Operation
+    from zrun.watch.process.file_events import FileEvent, Operation
 
     for name in filter(os.path.isfile, names):
         hooks.report(FileEvent(Operation.READ, name, os.O_RDONLY))

@@ -10,7 +10,7 @@ from typing import Final
 from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves.earlier_output.own_folders import CREATED
-from zrun.restart.script_saves.file_events import is_the_scripts
+from zrun.restart.script_saves.own_files import is_the_scripts
 
 _MAX_CREATED: Final = 1000
 """Limits the paths that one process records. Beyond it, as many again may come from outside the recorded folders."""

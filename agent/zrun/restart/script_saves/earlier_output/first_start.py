@@ -17,7 +17,8 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves.file_events import is_the_scripts, real_path
+from zrun.restart.script_saves.own_files import is_the_scripts
+from zrun.watch.process.file_events import real_path
 
 _FIRST_START: Final = "first-start"
 """A ledger event, with the `paths` that one task has created."""

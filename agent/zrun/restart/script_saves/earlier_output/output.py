@@ -33,11 +33,11 @@ from zrun.restart.script_saves.earlier_output import first_start, retries
 from zrun.restart.script_saves.earlier_output.created_paths import CreatedPaths
 from zrun.restart.script_saves.earlier_output.failures import FAILED, FailureExaminer, ScriptProgress, summary_of
 from zrun.restart.script_saves.earlier_output.retries import RetryStage, RetryState, SetUpFailure
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.latest import Checkpoint
 from zrun.watch.errors import report
 from zrun.watch.errors.outages import find_outage_of
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from zrun.formats.script_saves.file_types import Holds
-from zrun.restart.script_saves.file_events import FileEvent, Operation
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 

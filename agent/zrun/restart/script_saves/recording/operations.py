@@ -18,11 +18,11 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import staging
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
-from zrun.restart.script_saves.file_events import FileEvent, Operation
 from zrun.restart.script_saves.recording.backup_rules import BackupRules
 from zrun.restart.script_saves.recording.backups import Backups
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.restart.script_saves.resumption.shell import Resumption
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 

@@ -4,7 +4,8 @@ import os
 from typing import Final
 
 from zrun.formats.script_saves.ledger import Entry, Ledger
-from zrun.restart.script_saves.file_events import FileEvent, Operation, is_the_scripts
+from zrun.restart.script_saves.own_files import is_the_scripts
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.training import training_of
 
