@@ -19,6 +19,7 @@ from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.restart import named_files
 from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.watch.process.file_events import FileEvent, Operation
 
 SIZE = 3 << 20
 
@@ -46,7 +47,7 @@ class Project:
             named_files.watch(self.spec.run)
             meanwhile()
             if opens is not None:
-                named_files._note_use("open", ("./data.bin", None, opens))
+                named_files._note_use(FileEvent(Operation.READ, "./data.bin", opens))
         folder.verdict_file.write_text(json.dumps({"state": "PREEMPTED", "script_checkpoint": {"step": 1}}))
         return choice
 

@@ -55,23 +55,20 @@ def test_an_import_does_not_wait_for_a_write_that_it_blocks(job, rank_sources, m
 
 
 def test_an_import_and_the_watcher_do_not_deadlock(job, rank_sources, monkeypatch):
-    both_hold_their_locks = threading.Barrier(2)
-    has_waited = threading.local()
     read_bytes = Path.read_bytes
-
-    def read_together(path):
-        if path.suffix == ".py" and not vars(has_waited):
-            has_waited.once = True
-            both_hold_their_locks.wait(10)
-        return read_bytes(path)
-
-    monkeypatch.setattr(Path, "read_bytes", read_together)
     threads = [
         threading.Thread(target=import_from_bytecode, args=["model.py"], daemon=True),
         threading.Thread(target=rank_sources.add, args=[[str(Path("train.py").absolute())]], daemon=True),
     ]
-    for thread in threads:
-        thread.start()
+
+    def read_while_the_watcher_waits(path):
+        if path.name == "model.py" and threads[1].ident is None:
+            threads[1].start()
+            threads[1].join(0.2)
+        return read_bytes(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read_while_the_watcher_waits)
+    threads[0].start()
     for thread in threads:
         thread.join(10)
     job.outside()

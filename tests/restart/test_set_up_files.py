@@ -12,6 +12,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.formats import set_ups
 from zrun.restart.set_up_files import hooks, stale_reads, waiting
+from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.rank.context import RankContext
 
 
@@ -61,7 +62,7 @@ class Run:
 
     def write(self, text, by=None):
         if by is not None:
-            self.ranks[by].on_event("open", (str(self.file), "w", os.O_WRONLY))
+            self.ranks[by].on_event(FileEvent(Operation.EXTEND, str(self.file), os.O_WRONLY))
         self.now += 0.001
         self.file.write_text(text)
         os.utime(self.file, (self.now, self.now))
@@ -70,7 +71,7 @@ class Run:
         """Return the text, and the seconds that the rank has waited for it."""
         self.events = list(events)
         began = self.now
-        self.ranks[rank].on_event("open", (str(self.file), "r", os.O_RDONLY))
+        self.ranks[rank].on_event(FileEvent(Operation.READ, str(self.file), os.O_RDONLY))
         return self.file.read_text(), round(self.now - began, 1)
 
     def arrive(self, rank):
@@ -186,7 +187,8 @@ def test_a_script_may_poll_for_the_new_value(run):
 def test_a_rank_knows_of_its_own_change(run, event):
     run.read(1)
     name = str(run.file)
-    run.ranks[1].on_event(event, (name, "w", os.O_WRONLY) if event == "open" else ("draft", name, -1, -1))
+    opening = FileEvent(Operation.EXTEND, name, os.O_WRONLY)
+    run.ranks[1].on_event(opening if event == "open" else FileEvent(Operation.MOVE, "draft", target_name=name))
     run.write("new")
     assert not run.restarts(1)
 

@@ -4,13 +4,14 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.core.run_dir import RunFolder
 from zrun.formats import named_files
 from zrun.formats.named_files import LAUNCH, READ, WRITTEN
+from zrun.watch.process import file_stream
+from zrun.watch.process.file_events import FileEvent
 from zrun.watch.rank.context import RankContext
 
 _awaited: dict[tuple[str, str], str] = {}
@@ -28,16 +29,14 @@ def watch(arguments: Sequence[str]) -> None:
 
 
 def install(patches: Patches, _rank: RankContext) -> None:
-    patches.on_audit_events(_note_use)
+    file_stream.subscribe(patches, _note_use)
 
 
-def _note_use(event: str, args: tuple[Any, ...]) -> None:
-    """Handle Python's audit event for an open, with (path, mode, flags), or a rename, with (source, target)."""
-    is_open = event == "open"
-    name = args[0] if is_open else args[1]
-    if not _awaited or not isinstance(name, str | os.PathLike):
+def _note_use(event: FileEvent) -> None:
+    if not _awaited:
         return
-    use = READ if is_open and not args[2] & (os.O_WRONLY | os.O_RDWR) else WRITTEN
+    name = event.written_name or event.name
+    use = WRITTEN if event.written_name else READ
     with suppress(OSError):  # the working directory was removed
         file = os.path.abspath(name)  # noqa: PTH100 - called for each file that the script opens
         key = _awaited.pop((file, use), None)

@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import sources
-from zrun.core.hooks import audit_events
 from zrun.core.host import atomic_files
 from zrun.core.host.private_files import make_folder, write_text
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
+from zrun.watch.process import file_stream
 from zrun.watch.process.own_modules import file_of, is_user_module
 
 MAX_SETTINGS_BYTES: Final = 1 << 20
@@ -54,7 +54,7 @@ class Sources:
     """Records a digest of each of the user's modules soon after its import, and of the script's settings.
 
     Settings are small text files that the script reads before its first step, if they are `named` on the command line,
-    or lie below the working directory. A hook in restart/sources.py reports each file that the script opens.
+    or lie below the working directory. restart/sources.py reports each file that the script opens.
 
     `marks_new_files` is set only on rank 0. The others give result flags only to files that exist already, because each
     rank may create many files of its own, such as shards.
@@ -72,7 +72,6 @@ class Sources:
         self._digests: dict[str, str] = {}
         self._seen_modules: set[str] = set()
         self._module_count = 0
-        self._lock = audit_events.create_lock()
 
     @cached_property
     def _storage(self) -> StorageThread:
@@ -156,7 +155,7 @@ class Sources:
         """
         if self._digests.get(str(folder)) == sources.OUTPUT:
             return
-        with self._lock:
+        with file_stream.LOCK:
             self._digests = {file: digest for file, digest in dict(self._digests).items() if digest != sources.OUTPUT}
             if reads.is_folder(folder):
                 self._digests[str(folder)] = sources.OUTPUT
@@ -164,13 +163,13 @@ class Sources:
 
     def add(self, files: Iterable[str]) -> None:
         """Add the digests of those files that are new to the record, and write it."""
-        with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
+        with file_stream.LOCK, suppress(OSError):  # a full disk is reported by whatever needs it more
             self._digests |= sources.hash_files(file for file in files if file not in self._digests)
             self._storage.post(partial(_replace, self._record, json.dumps(stamp(self._digests))))
 
     def poll(self, _at_boundary: bool) -> None:
         """Record the user's newly imported modules. Called by both the watcher thread and the training thread."""
-        if len(sys.modules) == self._module_count or not self._lock.acquire(blocking=False):
+        if len(sys.modules) == self._module_count or not file_stream.LOCK.acquire(blocking=False):
             return
         try:
             names = set(sys.modules)
@@ -181,14 +180,16 @@ class Sources:
             if files := [file for file in files if file.endswith(".py") and file not in self._digests]:
                 self.add(files)
         finally:
-            self._lock.release()
+            file_stream.LOCK.release()
 
 
+@file_stream.paused()
 def _write(path: Path, text: str) -> None:
     make_folder(path.parent)
     write_text(path, text)
 
 
+@file_stream.paused()
 def _replace(path: Path, text: str) -> None:
     make_folder(path.parent)
     atomic_files.write_bytes(path, text.encode(), durable=False)

@@ -8,16 +8,16 @@ A script may also read a file that it rewrites itself, such as progress.json. Th
 marks the files that it writes, and the next attempt ignores their changes.
 """
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
 from zrun.restart.edits import hooks as edit_hooks
 from zrun.restart.source_record import Sources
 from zrun.restart.verify.results import FoundRisk, Risk
+from zrun.watch.process import file_stream
+from zrun.watch.process.file_events import FileEvent
 from zrun.watch.rank.context import RankContext
 
 _on_first_rank: list[Sources] = []
@@ -76,20 +76,13 @@ def writes_to(folder: Path) -> None:
 def install(patches: Patches, rank: RankContext) -> None:
     """Pass the files that the script reads and writes to this rank's `Sources`."""
 
-    def audit(event: str, args: tuple[Any, ...]) -> None:
-        """Handle Python's audit event for an open, with (path, mode, flags), or a rename, with (source, target)."""
-        is_open = event == "open"
+    def on_event(event: FileEvent) -> None:
         if rank.is_forked_child or not _on_any_rank:  # a fork of the rank, or the script has not started yet
             return
-        name = args[0] if is_open else args[1]  # the target of a rename
-        if not isinstance(name, str | os.PathLike):  # such as a file descriptor
-            return
-
-        is_write = not is_open or args[2] & (os.O_WRONLY | os.O_RDWR)
-        if is_write:
-            _on_any_rank[0].note_file_written(os.fsdecode(name))
+        if event.written_name:
+            _on_any_rank[0].note_file_written(event.written_name)
         elif _on_first_rank and rank.heartbeat is not None and not rank.heartbeat.completed_step():
             # Settings are read during the set-up. An edit of a file that is first read after step 1 goes unnoticed.
-            _on_first_rank[0].note_file_read(os.fsdecode(name))
+            _on_first_rank[0].note_file_read(str(event.name))
 
-    patches.on_audit_events(audit)
+    file_stream.subscribe(patches, on_event)

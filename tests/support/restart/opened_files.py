@@ -1,16 +1,25 @@
-"""Shows which opened files reach the listeners of audit events."""
+"""Shows which file operations reach the subscribers of file events."""
 
-import os
 from contextlib import contextmanager
+from pathlib import Path
 
-from zrun.core.hooks import audit_events
+from zrun.core.hooks.patches import Patches
+from zrun.core.hooks.table import Feature, Hook, Kind
+from zrun.watch.process import file_stream
+
+
+@contextmanager
+def subscribed(subscriber, *audit_events):
+    patches = Patches(Feature("test", ("os",), None, "", tuple(Hook(name, "", Kind.AUDIT) for name in audit_events)))
+    file_stream.subscribe(patches, subscriber)
+    try:
+        yield
+    finally:
+        patches.remove()
 
 
 @contextmanager
 def list_opened_files():
     names = []
-    stop = audit_events.listen("open", lambda _, args: names.append(os.path.basename(str(args[0]))))  # noqa: PTH119
-    try:
+    with subscribed(lambda event: names.append(Path(event.name).name), "open"):
         yield names
-    finally:
-        stop()

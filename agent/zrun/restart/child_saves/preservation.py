@@ -14,14 +14,13 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves import history, kept_files
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.child_saves.description import Description
+from zrun.watch.process import file_stream
 
 
 class ChildPreserver:
     """Runs in the child. `training` describes the rank's training, such as the number of its attempt."""
 
     def __init__(self, training: Description, ledger: Ledger) -> None:
-        self.is_busy = False
-        """A backup is under way, so the present file operations are not the script's."""
         self._training = training
         self._ledger = ledger
 
@@ -37,8 +36,7 @@ class ChildPreserver:
 
     def preserve(self, path: Path, *, in_place: bool) -> None:
         """Back up `path`, once, if it is among `_unloaded_files`. With `in_place`, the child will write into it."""
-        self.is_busy = True
-        try:
+        with file_stream.paused():
             file = self._unloaded_files.pop(path, None)
             if file is not None and reads.is_file(path):
                 store = Path(env.get(env.RUN_DIR) or self._training.node_dir, kept_files.STORE)
@@ -48,5 +46,3 @@ class ChildPreserver:
                 # A hard link is enough against a deletion or a rename. A write in place needs a copy.
                 backup_methods = kept_files.means_against(in_place=in_place)
                 kept_files.keep(path, destinations, *backup_methods)
-        finally:
-            self.is_busy = False

@@ -28,9 +28,10 @@ from zrun.restart.child_saves.earlier_saves import is_in_series, ranks_save_weig
 from zrun.restart.child_saves.preservation import ChildPreserver
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.contents import Trained, contents_of
-from zrun.restart.script_saves.resolving import event_of
+from zrun.restart.script_saves.resolving import resolve
 from zrun.watch.objects import digests
-from zrun.watch.process.file_events import Operation, path_of_file
+from zrun.watch.process import file_stream
+from zrun.watch.process.file_events import FileEvent, Operation, path_of_file
 from zrun.watch.steps.training import training_of
 
 _MAX_WAITING_ENTRIES: Final = 16
@@ -161,7 +162,7 @@ class _Writer:
         """From now on, also follow this process's other writes, renames and removals."""
         self.has_saved_weights = True
         if file_hooks := patches.acquire("child-files"):
-            file_hooks.on_audit_events(self._guard.wrap(self._audit))
+            file_stream.subscribe(file_hooks, self._guard.wrap(self._on_event))
 
     def _may_be_conversion(self, holds: Holds, path: Path) -> bool:
         """Whether the process has loaded weights, and the file at `path` continues neither a save nor a series."""
@@ -209,10 +210,9 @@ class _Writer:
             event, fields = self._waiting.popleft()
             self._ledger.append(event, step=self._step, **fields)
 
-    def _audit(self, name: str, arguments: tuple[Any, ...]) -> None:
-        """Follow a Python audit event: preserve what it destroys, and enter a rename or a removal."""
-        # While the preserver is busy, the operations are zrun's own.
-        if self._preserver.is_busy or (event := event_of(name, arguments)) is None:
+    def _on_event(self, unresolved: FileEvent) -> None:
+        """Preserve what the operation destroys, and enter a rename or a removal."""
+        if (event := resolve(unresolved)) is None:
             return
 
         if event.operation is Operation.WRITE:

@@ -10,7 +10,13 @@ from zrun.watch.process import own_modules
 
 _OPENERS: Final = ("zrun.", "torch._dynamo.", "pathlib")
 """The modules whose frames lie between the code that opens a file and the listener."""
-_HOOKS: Final = ("zrun.restart.edits.", "zrun.core.hooks.", "zrun.core.guard", "zrun.capture.")
+_HOOKS: Final = (
+    "zrun.restart.edits.",
+    "zrun.watch.process.file_stream",
+    "zrun.core.hooks.",
+    "zrun.core.guard",
+    "zrun.capture.",
+)
 """Those of them that open a file for the script, and not for zrun."""
 
 

@@ -3,12 +3,11 @@
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from zrun.core import env
 from zrun.core.diagnosis.risks import FILES_EDITED
@@ -24,6 +23,8 @@ from zrun.restart.edits.record import Entry
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
 from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.edits.steps import Steps
+from zrun.watch.process import file_stream
+from zrun.watch.process.file_events import FileEvent, Operation
 
 if TYPE_CHECKING:
     from zrun.watch.rank.context import RankContext
@@ -56,7 +57,7 @@ steps: Final = Steps()
 
 
 class Listener(threading.local):
-    """Translates Python's audit events for the recorder. Only `_is_busy` differs between threads."""
+    """Passes file events to the recorder. Only `_is_busy` differs between threads."""
 
     _is_busy = False
 
@@ -64,53 +65,36 @@ class Listener(threading.local):
         self.recorder = recorder
         self.reads_settings = reads_settings
 
-    def on_event(self, event: str, args: tuple[Any, ...]) -> None:
-        if self._is_busy:  # the recorder's own read
+    def on_event(self, event: FileEvent) -> None:
+        if self._is_busy:  # an operation of the recorder's, outside the lock
             return
         self._is_busy = True
         try:
-            self._pass_on(event, args)
+            self._pass_on(event)
         finally:
             self._is_busy = False
 
-    @contextmanager
-    def paused(self) -> Iterator[InputRecorder]:
-        """Give the recorder to a caller whose file operations are not the script's."""
-        was_busy = self._is_busy
-        self._is_busy = True
-        try:
-            yield self.recorder
-        finally:
-            self._is_busy = was_busy
-
-    def _pass_on(self, event: str, args: tuple[Any, ...]) -> None:
+    def _pass_on(self, event: FileEvent) -> None:
         recorder = self.recorder
-        if event == "exec":
-            if getattr(args[0], "co_name", "") == "<module>" and args[0].co_filename.endswith(".py"):
-                recorder.note_executed(args[0].co_filename)
+        name = str(event.name)
+        if event.operation is Operation.EXECUTE:
+            recorder.note_executed(name)
+        elif name.startswith(recorder.origin.node_dir):
             return
-        if not isinstance(args[0], str | bytes | os.PathLike):  # such as a file descriptor
-            return
-
-        name = os.fsdecode(args[0])
-        if name.startswith(recorder.origin.node_dir):  # such as the record, which another thread writes
-            return
-        if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
-            if args[2] & os.O_APPEND or not recorder.note_replaced(name, is_set_up=steps.is_set_up()):
+        elif event.operation is Operation.COPY:
+            recorder.note_copied(name, event.target_name)
+        elif event.operation is Operation.MOVE:
+            recorder.note_removed(name)
+            if not recorder.note_replaced(event.target_name, is_set_up=steps.is_set_up()):
+                recorder.note_removed(event.target_name)
+                recorder.note_written(event.target_name, is_set_up=steps.is_set_up())
+        elif event.is_removal:
+            recorder.note_removed(name)
+        elif event.written_name:
+            if event.flags & os.O_APPEND or not recorder.note_replaced(name, is_set_up=steps.is_set_up()):
                 recorder.note_written(name, is_set_up=steps.is_set_up())
-        elif event == "open":
-            if self.reads_settings and not name.endswith(".pyc"):
-                self._on_read(absolute(name))
-        elif event == "shutil.copyfile":
-            if isinstance(args[1], str | bytes | os.PathLike):
-                recorder.note_copied(name, os.fsdecode(args[1]))
-        elif event == "os.rename":
-            recorder.note_removed(name)
-            if not recorder.note_replaced(target := os.fsdecode(args[1]), is_set_up=steps.is_set_up()):
-                recorder.note_removed(target)
-                recorder.note_written(target, is_set_up=steps.is_set_up())
-        elif len(args) == 1 or args[1] in (None, -1):  # otherwise the name is relative to a descriptor
-            recorder.note_removed(name)
+        elif self.reads_settings and not name.endswith(".pyc"):
+            self._on_read(absolute(name))
 
     def _on_read(self, file: str) -> None:
         recorder = self.recorder
@@ -142,11 +126,11 @@ _listeners: list[Listener] = []
 def install(patches: Patches, rank: "RankContext | None") -> None:
     steps.rank = rank
 
-    def on_event(event: str, args: tuple[Any, ...]) -> None:
+    def on_event(event: FileEvent) -> None:
         if _listeners:
-            _listeners[0].on_event(event, args)
+            _listeners[0].on_event(event)
 
-    patches.on_audit_events(on_event)
+    file_stream.subscribe(patches, on_event)
 
 
 def count_optimizers(patches: Patches, _rank: "RankContext | None") -> None:
@@ -164,8 +148,7 @@ os.register_at_fork(before=steps.is_set_up, after_in_child=_after_fork)
 
 def finish_write_backs(_at_boundary: bool = True) -> None:
     if _listeners and _listeners[0].recorder.awaits_write_back:
-        with _listeners[0].paused() as recorder:
-            recorder.finish_write_backs()
+        _listeners[0].recorder.finish_write_backs()
 
 
 def current_listener() -> Listener | None:

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.hooks import audit_events
 from zrun.core.host.storage_thread import StorageThread
 from zrun.restart.edits import record, versions
 from zrun.restart.edits.readings import Reading, Readings
@@ -19,6 +18,7 @@ from zrun.restart.edits.record import Entry
 from zrun.restart.edits.selection import InputSelection, absolute
 from zrun.restart.edits.write_backs import WriteBacks
 from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
+from zrun.watch.process import file_stream
 
 _MOST_UNREAD: Final = 1000
 """The limit for files that this process writes although no process of its node has read them."""
@@ -76,7 +76,6 @@ class InputRecorder:
         self.after_fork()
 
     def after_fork(self) -> None:
-        self._lock = audit_events.create_lock()
         self._storage: StorageThread | None = None
         self._write_backs = WriteBacks()
         self._unwritten = []
@@ -111,7 +110,7 @@ class InputRecorder:
 
     def move_to(self, origin: ProcessOrigin) -> None:
         """Continue in another job, and record there what is known so far."""
-        with self._lock:
+        with file_stream.LOCK:
             if self._storage is not None:
                 self._storage.finish()
             self.origin = origin
@@ -145,7 +144,7 @@ class InputRecorder:
             self._note_original(file, is_module=False)
         if file in self._seen or not self.selection.may_be_input(file):
             return
-        with self._lock:
+        with file_stream.LOCK:
             if self._readings.admit(file, reading):
                 self._examine(file, is_module=False, may_be_output=True, is_late=bool(reading.step))
             self._ignore(self._readings.take_data(reading.site))
@@ -153,9 +152,10 @@ class InputRecorder:
     def look_for_polling(self, file: str, reading: Reading) -> None:
         # A script may write its defaults into a control file, and poll that from another line.
         from_any_site = file not in self._of_set_up or file in self._written_back
-        with self._lock:
-            if file in self._inputs and self._readings.note_again(file, reading, from_any_site=from_any_site):
-                self._ignore([file])
+        if file in self._inputs:
+            with file_stream.LOCK:
+                if self._readings.note_again(file, reading, from_any_site=from_any_site):
+                    self._ignore([file])
 
     def _ignore(self, files: Sequence[str]) -> None:
         for file in files:
@@ -175,7 +175,7 @@ class InputRecorder:
         self._note_original(file, is_module=is_module)
         if file in self._seen or not self.selection.may_be_input(file):
             return
-        with self._lock:
+        with file_stream.LOCK:
             # This comes before any call to the storage, because a loader's worker opens each of its samples.
             if is_module or file in self.selection.named or self._settings.admit(file):
                 # The shell's writes are unseen.
@@ -214,7 +214,7 @@ class InputRecorder:
         file = absolute(name)
         if file in self._written or not self.selection.may_be_input(file):
             return
-        with self._lock:
+        with file_stream.LOCK:
             if file not in self._inputs:
                 # Another process may have read the file, or may do so in its set-up.
                 exists = os.path.lexists(file)
@@ -238,7 +238,7 @@ class InputRecorder:
         is_settings = is_set_up and is_given and file in self._seen and file in self._inputs
         if not is_settings or file in self._new or file in self._written or file in self._ignored:
             return False
-        with self._lock:
+        with file_stream.LOCK:
             if not self._write_backs.begin(file):
                 return False
             self.add(record.WRITING, file=file, pid=os.getpid())
@@ -250,18 +250,18 @@ class InputRecorder:
 
     def finish_write_backs(self) -> None:
         """Record the content of those that are complete. It never waits for another thread's turn."""
-        if self._lock.acquire(blocking=False):
+        if file_stream.LOCK.acquire(blocking=False):
             try:
                 for file, content in self._write_backs.take_complete().items():
                     self.add(record.WROTE, file=file, pid=os.getpid(), **asdict(versions.describe(file, content)))
             finally:
-                self._lock.release()
+                file_stream.LOCK.release()
 
     def note_removed(self, name: str) -> None:
         """Call before the process deletes, moves or replaces a file, a link or a folder."""
         path = absolute(name)
-        with self._lock:
-            if path in self._inputs or path in self._folders:
+        if path in self._inputs or path in self._folders:
+            with file_stream.LOCK:
                 gone = {file for file in self._inputs if file == path or file.startswith(f"{path}/")}
                 for file in sorted(gone - self._written):
                     self.add(record.WRITTEN, file=file)
@@ -274,12 +274,13 @@ class InputRecorder:
         entry = {"event": event, "attempt": origin.attempt, "requested": origin.requested, **fields}
         if event == record.READ:
             entry["place"] = origin.place
-        with self._lock, suppress(OSError):  # a full disk is reported by whatever needs it more
+        with file_stream.LOCK, suppress(OSError):  # a full disk is reported by whatever needs it more
             self._own_entries.append({"event": event, **fields})
             self.learn([entry])
             self._unwritten.append(entry)
             self._start_storage().post(self._write)
 
+    @file_stream.paused()
     def _write(self) -> None:
         if entries := self._unwritten[:]:
             record.append(Path(self.origin.node_dir), entries)
@@ -287,7 +288,7 @@ class InputRecorder:
 
     def _catch_up(self) -> None:
         with suppress(OSError):
-            read = partial(record.read_from, Path(self.origin.node_dir), self._offset)
+            read = file_stream.paused()(partial(record.read_from, Path(self.origin.node_dir), self._offset))
             entries, self._offset = self._start_storage().call(read)
             self.learn(entries)
 

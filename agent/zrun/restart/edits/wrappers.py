@@ -22,7 +22,7 @@ from zrun.restart.edits import hooks
 from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
 from zrun.restart.edits.selection import absolute
 from zrun.restart.edits.shell_scripts import find_shell_files
-from zrun.watch.process import own_modules
+from zrun.watch.process import file_stream, own_modules
 from zrun.watch.process.import_hooks import when_imported
 
 if TYPE_CHECKING:
@@ -35,7 +35,8 @@ def record_scripts(command: Sequence[str]) -> None:
     """Call in the rank before it runs `command`, whose first word is the program's path."""
     if (listener := hooks.current_listener()) is None:
         return
-    with listener.paused() as recorder:
+    recorder = listener.recorder
+    with file_stream.paused():
         recorder.selection.named |= {absolute(command[0])}
         files = find_shell_files(command, recorder.selection)
         for file in files.written:

@@ -3,7 +3,8 @@
 zrun watches the script's file operations, and records them in the ledger (see zrun.formats.script_saves). A *save* is
 the files that the ranks write between two steps.
 
-    hooks.py, native_files.py   turn file operations into the events of file_events.py
+    hooks.py, native_files.py   report the file events of Python and of native code; resolving.py finds their paths
+    own_files.py                tells the script's files from those of zrun and of caches
     contents.py                 tells whether a saved value has weights and an optimizer's state
     tracker.py                  passes the events to the other parts; start here
     tracking_guard.py           records that an error has made it miss an event, and missed_files.py makes up for that

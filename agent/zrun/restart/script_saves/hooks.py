@@ -1,6 +1,6 @@
 """Reports the script's file operations to the tracker.
 
-Python's audit events cover everything that is opened, renamed or deleted from Python, and file_events.py translates
+Python's audit events cover everything that is opened, renamed or deleted from Python, and the tracker subscribes to
 them. Writers and readers in native code (torch.save, safetensors) are reported by native_files.py.
 
 The *tracker* records the script's saves in the ledger, and protects earlier saves. This module also creates the
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zrun.core import env
 from zrun.core.errors import UnreadableError
@@ -29,13 +29,14 @@ from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
-from zrun.restart.script_saves.resolving import event_of, linking_of
+from zrun.restart.script_saves.resolving import resolve
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.script_saves.tracking_guard import warn_of_earlier_end
 from zrun.restart.verify.resume import Reload
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.errors import failed_writes
 from zrun.watch.errors.report import exit_code_of
+from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation, real_path
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
@@ -109,7 +110,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
     else:
         with Guard("the search for a destroyed checkpoint", rank.warn):
             tracker.drop_destroyed_files()
-    patches.on_audit_events(_audit)
+    file_stream.subscribe(patches, _on_event)
 
 
 def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
@@ -159,21 +160,21 @@ def report(event: FileEvent) -> None:
             tracker.report(event)
 
 
-def _audit(name: str, args: tuple[Any, ...]) -> None:
-    if name == "os.symlink":  # a link is no save, but may take the place of an original
+def _on_event(event: FileEvent) -> None:
+    if event.operation is Operation.LINK:  # a link is no save, but may take the place of an original
         if _keepers and _keepers[0].is_active:
-            _report_to_keeper(partial(linking_of, args))
+            _report_to_keeper(partial(resolve, event))
         return
     if (tracker := current()) is not None:
         # After these errors the operation itself fails, or another rank has just deleted the directory.
         with tracker.guard, tracker.paused(), reads.retrying_lookups(), suppress(FileNotFoundError, PermissionError):
-            if (event := event_of(name, args)) is not None:
-                tracker.report(event)
+            if (resolved := resolve(event)) is not None:
+                tracker.report(resolved)
                 return
-    elif name == "os.rename" or (name == "open" and args[2] & os.O_TRUNC):
-        report_under_session(partial(event_of, name, args))
+    elif event.operation is Operation.MOVE or event.flags & os.O_TRUNC:
+        report_under_session(partial(resolve, event))
     if _keepers and _keepers[0].is_active:
-        _report_to_keeper(partial(event_of, name, args, with_code=True))
+        _report_to_keeper(partial(resolve, event, with_code=True))
 
 
 def _report_to_keeper(describe: Callable[[], FileEvent | None]) -> None:

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.guard import Guard
-from zrun.core.hooks import audit_events
 from zrun.core.host.probe_files import stat_new_file
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.storage import reads
@@ -34,6 +33,7 @@ from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.beginning import is_reset_fatal
 from zrun.restart.verify.verification import verifier_of
+from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation
 
 _MAX_NOTED: Final = 1000
@@ -60,7 +60,6 @@ class OriginalKeeper:
         self._tracker = tracker
         self._rank = tracker.rank
         self._guard = Guard("the keeping of replaced files", self._rank.warn)
-        self._lock = audit_events.create_lock()
         self._store: Originals | None = None
         """None unless zrun has a reason for which it may end this restart."""
         self._started_at = time.time()
@@ -120,7 +119,7 @@ class OriginalKeeper:
         if not self.is_active:
             return
         self._steps += 1
-        with self._guard, self._tracker.paused(), self._lock:
+        with self._guard, self._tracker.paused(), file_stream.LOCK:
             # zrun may still end the restart in its first step.
             has_resumed = self._steps > 1 and (step > self._steps or self._tracker.resumption.has_resumed())
             has_gone_on = has_resumed or self._has_saved or self._steps > WARM_UP_STEPS
@@ -137,7 +136,7 @@ class OriginalKeeper:
 
     def _go_on(self) -> None:
         """Keep no more originals. The last rank to get here deletes them, since zrun may yet end an earlier one."""
-        with self._guard, self._lock:
+        with self._guard, file_stream.LOCK:
             was_active = self.is_active
             self.is_active = False
             self._writes.clear()
@@ -155,7 +154,7 @@ class OriginalKeeper:
         if not self.is_active or not is_change or self._guard.disabled:
             return
         # After these errors the operation itself fails, or another rank has just deleted the file or the store.
-        with self._guard, self._lock, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+        with self._guard, file_stream.LOCK, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
             if self.is_active and self._store is not None:
                 self._follow(self._store, event)
 
@@ -274,12 +273,12 @@ class OriginalKeeper:
 
     def poll(self, _at_boundary: bool) -> None:
         # The watcher thread must not wait while the script's thread copies a file.
-        if self._writes and self._lock.acquire(blocking=False):
+        if self._writes and file_stream.LOCK.acquire(blocking=False):
             try:
                 with self._guard, self._tracker.paused():
                     self._note_finished_writes()
             finally:
-                self._lock.release()
+                file_stream.LOCK.release()
 
     def _note_finished_writes(self) -> None:
         if not self._writes or self._store is None:

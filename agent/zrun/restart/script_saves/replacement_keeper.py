@@ -20,7 +20,6 @@ from typing import Final
 
 from zrun.core.diagnosis.risks import SAVE_KEPT, SAVE_NOT_KEPT
 from zrun.core.guard import Guard
-from zrun.core.hooks import audit_events
 from zrun.core.host import file_system
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
@@ -31,6 +30,7 @@ from zrun.formats.script_saves.ultralytics_calls import replay_calls
 from zrun.restart.script_saves import room
 from zrun.restart.script_saves.recording.series import OtherSaves, may_hold_training
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import StepSource, training_of
 
@@ -49,7 +49,6 @@ class ReplacementKeeper:
         self._tracker = tracker
         self._rank = tracker.rank
         self._guard = Guard("the preservation of replaced saves", self._rank.warn)
-        self._lock = audit_events.create_lock()
         self._workdir = Path.cwd()
 
         self._files = dict(tracker.earlier_files)
@@ -81,7 +80,7 @@ class ReplacementKeeper:
             self._note_read(event)
         elif event.operation in {Operation.WRITE, Operation.MOVE} or event.is_removal:
             # After these errors the operation itself fails, or another rank has just deleted the file.
-            with self._guard, self._lock, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+            with self._guard, file_stream.LOCK, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                 if self._watched_folders and self._is_plain_loop():  # other jobs must not depend on more I/O
                     self._follow(event)
 

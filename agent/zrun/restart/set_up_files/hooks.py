@@ -3,8 +3,7 @@
 import os
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -22,6 +21,8 @@ from zrun.restart.set_up_files.history import EarlierStarts
 from zrun.restart.set_up_files.stale_reads import StaleReads
 from zrun.restart.set_up_files.waiting import Waiter, first_rank_on_node
 from zrun.watch.errors import report
+from zrun.watch.process import file_stream
+from zrun.watch.process.file_events import FileEvent
 from zrun.watch.rank.context import RankContext
 from zrun.watch.script_hooks import script_hooks_of
 
@@ -32,7 +33,7 @@ def install(patches: Patches, rank: RankContext) -> None:
         script = script_hooks_of(rank)
         # Only the script's reads count. Before it starts, zrun reads the same files to look for edits.
         on_event = set_up.guard.wrap(files.on_event)
-        script.start_callbacks.append(lambda _: patches.on_audit_events(on_event))
+        script.start_callbacks.append(lambda _: file_stream.subscribe(patches, on_event))
         script.context_managers.append(files)
         rank.step_listeners.append(files.after_step)
 
@@ -97,38 +98,23 @@ class OldFiles:
         self._ignored_folders = ("/proc/", "/sys/", f"{history.run.root.resolve()}/")
         self._takes_reads = True
         self._checker: threading.Thread | None = None
-        self._thread = threading.local()
         if rank.rank == 0:
             self._records.add(set_ups.STARTED)
 
-    @contextmanager
-    def _own_operations(self) -> Iterator[None]:
-        """Keep this thread's file operations from counting as the script's, here and for its checkpoints."""
-        tracker = installed_tracker()
-        self._thread.is_busy = True
-        try:
-            with nullcontext() if tracker is None else tracker.paused():
-                yield
-        finally:
-            self._thread.is_busy = False
-
     # The script's file operations
 
-    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Handle an audit event. `open` has the path, the mode and the flags, and `os.rename` begins with two paths."""
-        if not (self._takes_reads or self._reads) or self._rank.is_forked_child or isinstance(arguments[0], int):
+    def on_event(self, event: FileEvent) -> None:
+        if not (self._takes_reads or self._reads) or self._rank.is_forked_child:
             return
         tracker = installed_tracker()
-        if getattr(self._thread, "is_busy", False) or (tracker is not None and tracker.is_paused):
+        if tracker is not None and tracker.is_paused:
             return  # zrun's own operation, such as the backup of a file that rank 0 is about to rewrite
 
         with suppress(OSError, ValueError):  # the script's own call reports that
-            if event == "os.rename":
-                self._before_write(os.fsdecode(arguments[1]))
-            elif arguments[2] & (os.O_WRONLY | os.O_RDWR):
-                self._before_write(os.fsdecode(arguments[0]))
+            if event.written_name:
+                self._before_write(event.written_name)
             elif self._takes_reads and threading.current_thread() is threading.main_thread():
-                self._before_read(os.fsdecode(arguments[0]))
+                self._before_read(str(event.name))
 
     def _before_write(self, name: str) -> None:
         if self._reads:
@@ -145,7 +131,7 @@ class OldFiles:
         if (file := os.path.realpath(name)).startswith(self._ignored_folders):
             return
 
-        with self._own_operations():
+        with file_stream.paused():
             if self._history.must_wait(self._rank.rank, file):
                 self._waiter.wait_for(file)
             if self._reads.has_room_for(file) and self._history.has_left(Path(file).stat()):
@@ -156,7 +142,7 @@ class OldFiles:
 
     def _keep_checking(self) -> None:
         """With an old port, the main thread waits for good. The watcher thread must not wait for the storage."""
-        with self._guard, self._own_operations():
+        with self._guard, file_stream.paused():
             while self._takes_reads or self._reads:
                 time.sleep(stale_reads.POLL_S)
                 self._reads.check()
@@ -164,13 +150,13 @@ class OldFiles:
     # The script's progress
 
     def before_group(self) -> None:
-        with self._own_operations():
+        with file_stream.paused():
             if self._rank.rank in (0, first_rank_on_node(self._rank)):
                 self._records.add(set_ups.arrived(self._rank.rank))
             self._reads.arrive()
 
     def after_group(self) -> None:
-        with self._own_operations():
+        with file_stream.paused():
             if self._rank.rank == 0:
                 time.sleep(stale_reads.record_group(self._history, self._records))
             self._reads.check(is_thorough=True)
@@ -180,7 +166,7 @@ class OldFiles:
     def after_step(self, _step: int) -> None:
         self._takes_reads = False
         self._rank.step_listeners.remove(self.after_step)
-        with self._guard, self._own_operations():
+        with self._guard, file_stream.paused():
             self._reads.after_step()
 
     def __enter__(self) -> None:
@@ -191,7 +177,7 @@ class OldFiles:
         self._takes_reads = False
         if not self._reads or rank.is_forked_child:
             return
-        with self._guard, self._own_operations():
+        with self._guard, file_stream.paused():
             if error is not None and report.is_failure(error) and rank.rank != 0 and self._history.has_had_group:
                 # The report is preliminary, and the watcher must not make it fatal, or rank 0 would be ended.
                 rank.has_script_ended = True

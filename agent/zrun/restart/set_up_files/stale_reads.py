@@ -14,11 +14,11 @@ from typing import Final, NoReturn
 
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.errors import ZrunError
-from zrun.core.hooks import audit_events
 from zrun.core.strings.formatting import format_list
 from zrun.formats import set_ups
 from zrun.restart.set_up_files.history import EarlierStarts, Version, read_version
 from zrun.watch.errors import report
+from zrun.watch.process import file_stream
 from zrun.watch.rank.context import RankContext
 
 POLL_S: Final = 0.5
@@ -51,7 +51,6 @@ class StaleReads:
         self._rank = rank
         self._history = history
         self._records = records
-        self._lock = audit_events.create_lock()
         self._reads: dict[str, _OldRead] = {}
         self.has_arrived = False
         """This rank has called `init_process_group`."""
@@ -64,7 +63,7 @@ class StaleReads:
 
     def add(self, file: str) -> bool:
         """Note that the script is about to read an old file. Return False if it `is_too_late` for that."""
-        with self._lock:
+        with file_stream.LOCK:
             if (version := read_version(file)) is not None:
                 self._records.add_read(file, version.content)
                 if self.is_too_late():  # after the record, so that rank 0 is otherwise sure to find that
@@ -79,13 +78,13 @@ class StaleReads:
     def forget(self, file: str) -> None:
         """The script knows of the file's change, because it makes that itself, or reads the new version."""
         if file in self._reads:
-            with self._lock:
+            with file_stream.LOCK:
                 if (read := self._reads.pop(file, None)) is not None:
                     self._records.remove_read(file, read.content)
 
     def arrive(self) -> None:
         """Call before `init_process_group`, where the script commits to what it has read."""
-        with self._lock:
+        with file_stream.LOCK:
             if self._rank.rank == 0:
                 # Rank 0 may have changed a file in a way that no audit event shows, as through a child process.
                 for file in self._find_changed(self._records.names(), is_thorough=True):
@@ -94,7 +93,7 @@ class StaleReads:
         self.check(is_thorough=True)
 
     def stop(self) -> None:
-        with self._lock:
+        with file_stream.LOCK:
             self._reads.clear()
 
     def after_step(self) -> None:
@@ -117,7 +116,7 @@ class StaleReads:
 
     def check(self, *, is_thorough: bool = False) -> None:
         """End the attempt if a read is stale. Without `is_thorough`, a file's old modification time is trusted."""
-        with self._lock:
+        with file_stream.LOCK:
             # A job that never forms a group has no set-up that could end, and its files may change at any time.
             may_judge = self.has_arrived or (self._history.has_had_group and self._rank.rank != 0)
             if not self._reads or not may_judge:

@@ -1,1 +1,1 @@
-"""Follows the rank's process: its imports, its children, its sockets and the resources that it names."""
+"""Follows the rank's process: its imports, its file operations, its children, its sockets and its named resources."""

@@ -1,7 +1,7 @@
 """Describes one file operation of the script.
 
-hooks.py reports each operation as a FileEvent, for which `event_of` translates Python's audit events. The *tracker*,
-which records the script's saves, passes it to listeners.
+file_stream.py makes a FileEvent of each operation that Python audits, with the names that the script has used. The
+tracker of the script's saves resolves those (restart/script_saves/resolving.py), and adds the writes of native code.
 """
 
 import os
@@ -11,8 +11,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves.file_types import Holds, Kind
-from zrun.formats.script_saves.kept_files import is_folder
 
 
 class Operation(Enum):
@@ -21,8 +21,14 @@ class Operation(Enum):
     """The file is created or overwritten."""
     EXTEND = auto()
     """The file is opened only for writing, and keeps its content, as with the mode "a"."""
+    EXECUTE = auto()
+    """The code of a module begins to run."""
     LIST = auto()
     MAKE_FOLDER = auto()
+    LINK = auto()
+    """A symbolic link is created."""
+    COPY = auto()
+    """It is followed by the READ and the WRITE of the two files."""
     MOVE = auto()
     REMOVE = auto()
     REMOVE_TREE = auto()
@@ -44,7 +50,9 @@ class FileEvent:
     state_parts: Holds | None = None
     """The parts of the training state in a written file, if zrun has seen the saved value."""
     target: Path | None = None
-    """The destination of a MOVE."""
+    """The destination of a MOVE, once the event is resolved."""
+    target_name: str = ""
+    """The destination of a MOVE or a COPY, as the script has spelled it."""
     buffer: Any = None
     """The binary buffer of a log."""
 
@@ -52,6 +60,13 @@ class FileEvent:
     def path(self) -> Path:
         """The real path. Most reads and listings interest no listener, and resolving is slow on NFS."""
         return self.name if isinstance(self.name, Path) else real_path(self.name) or Path(self.name)
+
+    @property
+    def written_name(self) -> str:
+        """The name of the file that is opened for any kind of writing, even with "r+", or moved over. Else ""."""
+        if self.operation is Operation.MOVE:
+            return self.target_name
+        return str(self.name) if self.flags & (os.O_WRONLY | os.O_RDWR) else ""
 
     @property
     def is_removal(self) -> bool:
@@ -62,7 +77,7 @@ class FileEvent:
         if self.target is not None:  # a rename, which leaves nothing at the source
             return [(self.path, Kind.OTHER), (self.target, self.kind)]
         # Removing a folder as a file, or a file as a tree, fails and changes nothing.
-        removes = self.is_removal and is_folder(self.path) == (self.operation is Operation.REMOVE_TREE)
+        removes = self.is_removal and _is_real_folder(self.path) == (self.operation is Operation.REMOVE_TREE)
         return [(self.path, self.kind)] if removes or self.operation is Operation.WRITE else []
 
     def recreate(self) -> None:
@@ -71,6 +86,10 @@ class FileEvent:
             self.path.mkdir(exist_ok=True)
         else:
             self.path.touch(exist_ok=True)
+
+
+def _is_real_folder(path: Path) -> bool:
+    return reads.is_folder(path) and not reads.is_link(path)
 
 
 def real_path(name: Any) -> Path | None:

@@ -12,11 +12,13 @@ import json
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.core.storage import reads
+from zrun.watch.process import file_stream
+from zrun.watch.process.file_events import FileEvent, Operation
 
 _MAX_PATHS: Final = 10_000
 """Limits the record, because a task that never creates a process group goes on recording until it exits."""
@@ -27,23 +29,18 @@ _hooks: Final[list[Patches]] = []
 
 def record(hooks: Patches) -> None:
     """Begin to record the paths that this process creates."""
-    hooks.on_audit_events(_on_file_event)
+    file_stream.subscribe(hooks, _on_file_event)
     _hooks.append(hooks)
 
 
-def _on_file_event(event: str, arguments: tuple[Any, ...]) -> None:
-    """Handle one of Python's audit events, which come before the operation.
-
-    They are `open` with (path, mode, flags), `os.mkdir` with (path, ...), and `os.rename` with (source, target, ...).
-    """
+def _on_file_event(event: FileEvent) -> None:
     if len(_was_new) >= _MAX_PATHS:
         return  # the second start will take any further paths for ones that existed before the job
-    if event == "open" and not arguments[2] & os.O_CREAT:
+    if event.operation not in {Operation.MAKE_FOLDER, Operation.MOVE} and not event.flags & os.O_CREAT:
         return  # this call cannot create a file
 
-    name = arguments[1] if event == "os.rename" else arguments[0]
-    with suppress(TypeError, ValueError, OSError):  # a descriptor, or a name that the operation itself will reject
-        path = str(Path(os.fsdecode(name)).absolute())
+    with suppress(OSError):  # the working directory was removed
+        path = str(Path(event.target_name or event.name).absolute())
         if path not in _was_new and "__pycache__" not in path:
             _was_new[path] = not os.path.lexists(path)
 

@@ -27,6 +27,7 @@ from zrun.watch.process.import_hooks import when_imported
 from zrun.worker.spawned import exits
 
 if TYPE_CHECKING:
+    from zrun.watch.process.file_events import FileEvent
     from zrun.worker.spawned.member import Membership
     from zrun.worker.spawned.script_member import ScriptMembership
 
@@ -52,7 +53,9 @@ class _Process:
         hooks.on_lookup("BaseProcess._bootstrap", self._guard.wrap(self._wrap_run))
 
     def hook_reads(self, hooks: Patches) -> None:
-        hooks.on_audit_events(self._guard.wrap(self._remember_read))
+        from zrun.watch.process import file_stream  # only a restart needs it
+
+        file_stream.subscribe(hooks, self._guard.wrap(self._remember_read))
 
     def install(self, name: str, attach: Callable[[Patches], None]) -> None:
         """Call `attach` once the module of the hook table's feature `name` is imported.
@@ -98,18 +101,14 @@ class _Process:
         if (membership := self._current()) is not None and not sys.modules["torch.distributed"].is_initialized():
             membership.leave()
 
-    def _remember_read(self, _event: str, arguments: tuple[Any, ...]) -> None:
-        """Handle the audit event of an `open`: note a file that is opened read-only before the process has joined."""
-        name, _mode, flags = arguments
-        if self._current() is not None:
-            return  # the process has joined already
-        if not isinstance(name, str | Path):
-            return  # such as a file descriptor
-        if flags & os.O_ACCMODE != os.O_RDONLY:
+    def _remember_read(self, event: "FileEvent") -> None:
+        """Note a file that is opened read-only before the process has joined."""
+        if self._current() is not None or event.written_name:
             return
+        name = str(event.name)
         # Imports read many source files, which would fill the list.
-        if len(self._reads) < _MAX_READS and not str(name).endswith((".py", ".pyc")):
-            self._reads[str(name)] = None
+        if len(self._reads) < _MAX_READS and not name.endswith((".py", ".pyc")):
+            self._reads[name] = None
 
     def _wrap_run(self, bootstrap: Any) -> None:
         """Learn how a Process's function ends, since multiprocessing only prints its error.
