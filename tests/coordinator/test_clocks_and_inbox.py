@@ -85,6 +85,31 @@ def test_an_attempt_with_a_session_starts_only_once_its_resume_step_is_known(wor
     )
 
 
+def after_a_checkpoint(world):
+    one = world()
+    one.say()
+    one.say(rows=block(1), checkpoints=[CheckpointInfo(0, "b", "/c/step-000000", 9, 0.1)])
+    return one
+
+
+def starts(events):
+    return [(event.first_step, event.resumed_step) for event in events if isinstance(event, AttemptStarted)]
+
+
+def test_steps_before_a_session_s_restore_are_no_start_from_step_1(world: Any) -> None:
+    one = after_a_checkpoint(world)
+    restored = {"resumed_step": 40, "resumed_tier": "memory"}
+    assert starts(one.say(rows=block(4, flags=RowFlag(0)))) == [(0, None)]
+    assert starts(one.say(rows=block(4), **restored)) == []
+    assert starts(one.say(rows=block(42), **restored)) == [(41, 40)]
+
+
+def test_a_script_that_goes_on_without_a_restore_has_begun_at_step_1(world: Any) -> None:
+    one = after_a_checkpoint(world)
+    one.say(rows=block(4, flags=RowFlag(0)))
+    assert starts(one.say(rows=block(30, flags=RowFlag(0)))) == [(1, None)]
+
+
 def test_progress_is_reported_every_10_s_and_once_at_the_end(world: Any) -> None:
     one = world()
     one.say()

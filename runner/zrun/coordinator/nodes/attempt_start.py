@@ -17,6 +17,7 @@ from zrun.wire.report import Doing, JobReport
 
 ALIVE_S: Final = 5.0
 """A script without steps counts as started after running this long."""
+_WARM_UP_STEPS: Final = 25
 
 
 def derive_start(
@@ -29,6 +30,11 @@ def derive_start(
     reports = [report for node in assignment.nodes if (report := table.nodes[node].job(job))]
     resume_report = next((report for report in reports if report.resumed_step is not None), None)
     has_steps = all(RowFlag.STEPPING in row.flags for row in rows) or _resumed_at_end(resume_report, reports)
+
+    if has_steps and _may_warm_up(summary, reports, table.completed_step(job, assignment.attempt, assignment.nodes)):
+        if summary.alive == assignment.attempt or any(RowFlag.STOPS_AT_STEP in row.flags for row in rows):
+            return None
+        return _build_event(assignment, reports, None, has_steps=False, restore_s=None, first_step_s=None)
 
     if has_steps:
         # STOPS_AT_STEP marks a training that zrun can save and stop. It always reports where it has resumed.
@@ -79,6 +85,16 @@ def _build_event(
         verified=all(checks) if checks else None,
         agreed=sorted({part for report in reports for part in report.resume_agreed}),
     )
+
+
+def _may_warm_up(summary: EventSummary, reports: Sequence[JobReport], completed_step: int | None) -> bool:
+    """Whether the steps so far may precede zrun's restore, like those before a CUDA graph's capture."""
+    is_running = all(report.doing is Doing.RUNNING for report in reports)
+    if not (is_running and completed_step and completed_step <= _WARM_UP_STEPS):
+        return False
+    if resumed := next((report for report in reports if report.resumed_step is not None), None):
+        return bool(resumed.resumed_tier) and completed_step < (resumed.resumed_step or 0)
+    return bool(summary.saved)
 
 
 def _resumed_at_end(resume_report: JobReport | None, reports: Sequence[JobReport]) -> bool:

@@ -96,6 +96,8 @@ def has_lost_work(job: Job, attempt: AttemptRecord) -> bool:
     has_loaded = attempt.protection.has_loaded if attempt.protection is not None else None
     if attempt.resumed_step or has_loaded or attempt.rollback_step is not None:
         return False  # it has resumed, or has gone back on purpose
+    if job.checkpoints and not attempt.first_step and attempt.ended_at is None:
+        return False  # any steps so far may be a warm-up, after which zrun restores its state
     # Either value is None if it is unknown. Only a definite 0 or False shows that the attempt has loaded nothing.
     began_at_one = attempt.resumed_step == 0 or has_loaded is False
     return began_at_one and any(other.has_trained for other in job.attempts if other.number < attempt.number)
