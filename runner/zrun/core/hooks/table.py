@@ -1483,7 +1483,7 @@ _ON_REQUEST: Final = (
             "a stuck GPU looks like a busy rank, so the hang is ended only at the collective timeout and names no GPU"
         ),
         hooks=(
-            Hook("cuda.Event.record", "Finds how far the GPU has come, while the host makes no progress", Kind.CALL),
+            Hook("cuda.Event.query", "Finds how far the GPU has come, while the host makes no progress", Kind.CALL),
         ),
         needs=("collectives",),
         on_device=True,
