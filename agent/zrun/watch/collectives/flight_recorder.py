@@ -4,6 +4,7 @@ import contextlib
 import json
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -63,7 +64,8 @@ class FlightDump:
                 wait_for_driver(device)
             self._write()
 
-        self.thread = start_thread(self._guard, device, write)
+        with suppress(RuntimeError):  # Python 3.12 starts no thread while it exits. The dump is optional.
+            self.thread = start_thread(self._guard, device, write)
 
     def _write(self) -> None:
         atomic_files.write_bytes(self._path, json.dumps(_dump()).encode(), durable=False)
