@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from zrun.client import slurm_record
 from zrun.client.lookup import read_token
 from zrun.coordinator.server import http
 from zrun.core.auth.exposed_token import close_token
@@ -16,6 +17,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.launch import runs
 from zrun.launch.start.continued import prepare_resume
 from zrun.launch.supervisor import backend
+from zrun.launch.supervisor.files import retire_token
 
 SHARED = "a-token-that-all-nodes-have"
 
@@ -84,3 +86,38 @@ def test_a_mount_with_fixed_modes_is_an_error_and_never_gets_the_given_token(fol
     with pytest.raises(UsageError, match="lets other users read every file"):
         launch_again(folder, SHARED)
     assert read_token(folder) != SHARED
+
+
+def end_job(folder: RunFolder, state: str) -> None:
+    atomic_files.write_json(folder.verdict_file, {"state": state})
+    retire_token(folder)
+
+
+@pytest.mark.parametrize("state", ["SUCCEEDED", "FAILED", "STOPPED", "PREEMPTED"])
+def test_the_token_ends_with_its_job_and_a_resume_makes_a_new_one(folder, capfd, state):
+    token = read_token(folder)
+    end_job(folder, state)
+    assert not folder.token.exists()
+    prepare_resume(folder, {}, {})
+    assert read_token(folder) not in {"", token}
+    assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_the_token_stays_for_a_requeue(folder, is_stopped):
+    record = slurm_record.SlurmRecord(job="7", cluster="", origin="", restarts=0, log="", submission=None)
+    slurm_record.write(folder, record)
+    if is_stopped:
+        slurm_record.request_stop(folder, "7")
+    end_job(folder, "PREEMPTED")
+    assert folder.token.exists() != is_stopped
+
+
+@pytest.mark.parametrize("has_home", [True, False])
+def test_nodes_that_join_by_themselves_keep_their_token_for_a_resume(folder, tmp_path, monkeypatch, has_home):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state") if has_home else os.devnull)
+    backend.write(folder, backend.Backend(port=29500))
+    assert launch_again(folder, SHARED) == SHARED
+    end_job(folder, "STOPPED")
+    assert folder.token.exists() != has_home
+    assert launch_again(folder) == SHARED

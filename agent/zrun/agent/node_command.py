@@ -14,7 +14,10 @@ import msgspec
 
 from zrun.core import env
 from zrun.core.storage import reads
+from zrun.core.strings import credentials
+from zrun.core.strings.text import map_leaves
 from zrun.spec.job import JobSpec
+from zrun.spec.secret_values import hide_credentials
 from zrun.wire.order import JobConfig
 
 _OWN_FIELDS: Final = ("run", "workdir", "python", "active_python", "env", "numa_binding", "torchrun")
@@ -40,7 +43,9 @@ class NodeCommand:
 
     @cached_property
     def _settings(self) -> dict[str, Any]:
-        command: dict[str, Any] = msgspec.json.decode(self._command_file.read_bytes())
+        stored = msgspec.json.decode(self._command_file.read_bytes())
+        variables = env.snapshot()
+        command: dict[str, Any] = map_leaves(stored, str, lambda text: credentials.reveal(text, variables))
         return command
 
     @property
@@ -49,7 +54,10 @@ class NodeCommand:
         return float(self._settings.get("patience_s") or math.inf)
 
     def write(self, spec: JobSpec, run_dir: Path, patience_s: float | None = None) -> None:
-        fields = {name: getattr(spec, name) for name in _OWN_FIELDS}
+        """Store the settings. Their credentials become variables of this process, which the agent inherits."""
+        hidden, values = hide_credentials(spec)
+        env.set_or_unset(values)
+        fields = {name: getattr(hidden, name) for name in _OWN_FIELDS}
         self._command_file.write_bytes(
             msgspec.json.encode({"spec": fields, "run_dir": str(run_dir), "patience_s": patience_s})
         )

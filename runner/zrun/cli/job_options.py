@@ -106,7 +106,7 @@ def export_secrets(spec: JobSpec, from_files: Mapping[str, str]) -> None:
         env.put(name, from_files[name])
     # A variable such as API_KEY that the job has not declared as a secret is an ordinary part of its `env`.
     if stored := [name for name in from_files if name in spec.env and looks_secret(name)]:
-        console.say(f"zrun: warning: {', '.join(stored)} will be stored with the run; list secrets under `secrets`")
+        console.say(f"zrun: warning: {', '.join(stored)} may be stored with the run; list secrets under `secrets`")
 
 
 def forward_options(variables: Sequence[str], env_files: Sequence[Path], overrides: Sequence[str]) -> tuple[str, ...]:

@@ -41,6 +41,7 @@ from zrun.core.host.trust import read_own
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
+from zrun.core.strings.credentials import mask_words
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import reference_to, reveal_words
 from zrun.core.task_files import join_records
@@ -129,7 +130,7 @@ def _for_generated_script(request: Request, key: str) -> Request:
 def _warn_not_watched(launch: Launch, error: Exception, secrets: dict[str, str]) -> None:
     why = "; ".join(problem.partition("\n")[0] for problem in getattr(error, "problems", ())) or str(error)
     redactor = Redactor(secrets.values())
-    line = shlex.join(map(redactor.text, launch.words))
+    line = shlex.join(mask_words(map(redactor.text, launch.words)))
     console.say(f"zrun: warning: this launch is not watched ({redactor.redact_around_ellipses(why)}): {line}", "yellow")
 
 
@@ -234,7 +235,7 @@ def _record_join(launch: Launch, command: CommandFolder, run: RunFolder) -> None
 def _describe(spec: JobSpec) -> str:
     # Leave out the `--local-rank` argument, which the launcher has added.
     typed = [word for word in spec.run if word not in RANK_ARGUMENTS]
-    shown = console.one_line(shlex.join(typed), 100)
+    shown = console.one_line(shlex.join(mask_words(typed)), 100)
     if spec.is_stage:
         return f"running {shown} as a job, in case it trains"
     if spec.nodes_are_srun_tasks:

@@ -18,6 +18,7 @@ from zrun.client.slurm_record import SlurmRecord
 from zrun.client.slurm_standing import Phase, Standing
 from zrun.client.stored import read_state, read_verdict
 from zrun.core import env
+from zrun.core.auth.exposed_token import remove_token
 from zrun.core.errors import UnreachableError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
@@ -227,6 +228,9 @@ def stop(folder: RunFolder) -> None:
         if error:
             raise UnreachableError(f"{folder.job} was not stopped: {error}", "try again")
         QUEUE.forget()
+    if standing.phase is Phase.WAITING:  # it has no supervisor that would do this
+        for run in {folder, find_whole_job(folder)}:
+            remove_token(run)
     prevent_requeue(folder)
 
 

@@ -54,7 +54,9 @@ def _is_run_directory(path: Path) -> bool:
         return has_spec and os.path.lexists(folder.journal)  # a copy under another name
 
     # There is no spec at a run's start, on a node with its own disk, or where a split run has its checkpoints.
-    is_placed_as_run = path.parent.name == "runs" or os.path.lexists(folder.token)
+    is_placed_as_run = path.parent.name == "runs" or any(
+        map(os.path.lexists, (folder.token, folder.coordinator_address_file))
+    )
     return has_spec or (is_placed_as_run and _is_unversioned(path))
 
 

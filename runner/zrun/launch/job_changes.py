@@ -6,6 +6,7 @@ from difflib import SequenceMatcher
 from typing import Final
 
 from zrun.client.stored import StoredSpec
+from zrun.core.strings import credentials
 from zrun.core.strings.formatting import truncate
 from zrun.core.strings.redact import looks_secret
 from zrun.core.strings.scrubber import find_secrets, scrub_words
@@ -20,7 +21,9 @@ def list_changes(before: StoredSpec, now: JobSpec) -> list[str]:
         return []
 
     changes = _changed_words(scrub_words(tuple(before["run"])), scrub_words(tuple(now.run)))
-    changes += _changed_variables(before["env"], now.env)
+    changes += _changed_variables(
+        credentials.hide_in_variables(before["env"], {}), credentials.hide_in_variables(now.env, {})
+    )
     fields = {
         "seed": (before["seed"], now.seed),
         "workdir": (before["workdir"] or now.workdir, now.workdir),
@@ -63,7 +66,8 @@ def _changed_variables(before: Mapping[str, str], now: Mapping[str, str]) -> lis
     for name in sorted({name for name, _ in before.items() ^ now.items()}):
         removed = [f"{name}={before[name]}"] if name in before else []
         added = [f"{name}={now[name]}"] if name in now else []
-        if looks_secret(name) or find_secrets((*removed, *added)):
+        has_credential = any(map(credentials.REFERENCE.search, (*removed, *added)))
+        if has_credential or looks_secret(name) or find_secrets((*removed, *added)):
             changes.append(f"another value of {name}")
         else:
             changes.append(_describe(removed, added))

@@ -19,6 +19,7 @@ from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.index import DataFacts
 from zrun.formats.checkpoint import start_seed
+from zrun.launch.start import credentials
 from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, spec_from_dict
 
@@ -33,7 +34,7 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
     except ValueError as error:
         raise UsageError(str(error)) from error
 
-    spec = spec_from_dict(read_stored_spec(run))
+    spec = credentials.supply(spec_from_dict(read_stored_spec(run)))
     left_out = sorted({*facts.skip, *skip})
     # For a stream, `ended` has the length of each finished epoch.
     request = {"batch": batch, "ended": facts.ended, "debug": debug, "seed": read_json(run.seed_file).get("seed", 0)}

@@ -33,6 +33,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.core.storage import reads
 from zrun.core.storage.path import parse_location
+from zrun.core.strings.credentials import hide_in_words
 from zrun.core.strings.formatting import format_list
 from zrun.core.task_files import task_number_file
 from zrun.launch import command_record, holders, lost_runs, runs, runs_on_volume, skim, slurm_runs
@@ -392,7 +393,9 @@ class CommandRun(StoredRun):
         """How the run's command differs from this one, or None if they have too little in common."""
         # The run has no record of its command, so only the arguments in its spec can be compared.
         if (record := command_record.read(self.folder.root)) is None:
-            has_same_arguments = read_spec(self.folder)["run"] == self.command.spec.run
+            has_same_arguments = hide_in_words(read_spec(self.folder)["run"], {}) == hide_in_words(
+                self.command.spec.run, {}
+            )
             return Match(is_recorded=False) if has_same_arguments else None
         if (changed := self.command.compare(record)) is None:
             return None

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from zrun.core.release import stamp, without_stamp
+from zrun.core.strings import credentials
 
 Launcher = Literal["auto", "warm", "torchrun", "exec"]
 NODE_CHECK_S: Final = 60.0
@@ -385,9 +386,16 @@ class JobSpec(_Data, frozen=True):
     """The Python that was active at the launch, if pipx or `uv tool` has installed zrun. A resume keeps it."""
 
     @property
+    def credential_names(self) -> list[str]:
+        """Names of the references that stand for undeclared credentials (core/strings/credentials.py)."""
+        texts = (*self.run, *self.env.values(), self.setup or "", *self.restart.args)
+        return list(dict.fromkeys(name for text in texts for name in credentials.REFERENCE.findall(text)))
+
+    @property
     def secret_names(self) -> list[str]:
         """Names of the secrets sent at submission: the workers' secrets, and webhook URLs, which workers never see."""
-        return list(dict.fromkeys([*self.secrets, *(webhook.url_secret for webhook in self.notify)]))
+        webhooks = (webhook.url_secret for webhook in self.notify)
+        return list(dict.fromkeys([*self.secrets, *self.credential_names, *webhooks]))
 
     @property
     def chosen_rng(self) -> str | None:

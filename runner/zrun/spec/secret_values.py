@@ -1,17 +1,22 @@
 """Takes the values of a job's declared secrets out of its spec, before anything stores, compares or shows that.
 
 Each value is replaced by a *reference* such as `(secret:HF_TOKEN)`, which the process that needs it resolves again.
+A credential that the job has not declared gets a reference too, but only once its run is chosen.
 """
 
 import json
 from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from zrun.core.resume_advice import TYPED
+from zrun.core.strings import credentials
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import hide_variables, hide_words, replace_secrets_with_references
 from zrun.spec.job import JobSpec, spec_to_dict
+
+_SHORTEST_REDACTED: Final = 12
 
 
 def select_secrets(spec: JobSpec, variables: Mapping[str, str]) -> dict[str, str]:
@@ -38,6 +43,44 @@ def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
         restart=replace(spec.restart, args=hide_words(spec.restart.args, secrets)),
         torchrun=torchrun,
     )
+
+
+def hide_credentials(spec: JobSpec) -> tuple[JobSpec, dict[str, str]]:
+    """Return the job with references in place of its undeclared credentials, and their values by name."""
+    found: dict[str, str] = {}
+    hidden = replace(
+        spec,
+        run=credentials.hide_in_words(spec.run, found),
+        env=credentials.hide_in_variables(spec.env, found),
+        setup=spec.setup and credentials.hide_in_text(spec.setup, found),
+        restart=replace(spec.restart, args=credentials.hide_in_words(spec.restart.args, found)),
+    )
+    return hidden, found
+
+
+def reveal_credentials(spec: JobSpec, values: Mapping[str, str]) -> JobSpec:
+    """Undo `hide_credentials`."""
+    return replace(
+        spec,
+        run=[credentials.reveal(word, values) for word in spec.run],
+        env={name: credentials.reveal(text, values) for name, text in spec.env.items()},
+        setup=spec.setup and credentials.reveal(spec.setup, values),
+        restart=replace(spec.restart, args=[credentials.reveal(word, values) for word in spec.restart.args]),
+    )
+
+
+def select_redacted(fields: Mapping[str, Any], secrets: Mapping[str, str]) -> dict[str, str]:
+    """Return the secrets to remove from the logs and reports of the job with these stored fields.
+
+    An undeclared password may be an ordinary word, such as `postgres` or the project's name. Removing that would also
+    change the paths that the ranks report. So it must be long, and occur nowhere else in the job.
+    """
+    return {
+        name: value
+        for name, value in secrets.items()
+        if not name.startswith(credentials.PREFIX)
+        or (len(value) >= _SHORTEST_REDACTED and value not in json.dumps(fields, ensure_ascii=False))
+    }
 
 
 def describe_exposed(spec: JobSpec, variables: Mapping[str, str]) -> Iterator[str]:

@@ -51,13 +51,13 @@ def environment(
     1. Defaults: PYTHONHASHSEED, the network interface for Gloo and NCCL, and the path for flight recorder dumps.
     2. `submitted`, the submitter's environment, as `_inherit` filters it.
     3. `spec.env`, without what would contradict zrun's launch, such as RANK, ZRUN_* and TORCHELASTIC_*.
-    4. The secrets.
+    4. The declared secrets.
     5. zrun's own variables. PYTHONPATH and LD_PRELOAD are only extended.
     """
     variables, dropped_from_submitter = _inherit(spec, plan, paths.job, submitted)
     # `asked` keeps MPI's tuning options, such as OMPI_MCA_*, because the job has set them explicitly.
     job_variables, dropped_from_spec = env.without_launcher_variables(spec.env, asked=True)
-    variables |= {**job_variables, **secrets}
+    variables |= {**job_variables, **env.without_zrun_variables(secrets)}
 
     _configure_python(variables, spec, job_sets_path="PYTHONPATH" in job_variables)
     variables |= _attempt_variables(spec, plan, paths)

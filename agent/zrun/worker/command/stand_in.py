@@ -23,6 +23,7 @@ from zrun.core.command import injection, processes
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.interpreters import RANK_PATH, own_command
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
+from zrun.core.strings.credentials import mask_words
 from zrun.core.strings.redact import Redactor
 from zrun.core.strings.secret_references import hide_words
 from zrun.worker.command.caller_exit import exit_after_caller
@@ -142,7 +143,7 @@ def report_escape(why: str, words: list[str]) -> None:
     """Warn that a launch runs without zrun, and show its command line without secrets."""
     folder = CommandFolder.from_env()
     redactor = Redactor(folder.context().secret_values(env.snapshot()).values() if folder else ())
-    line = shlex.join(map(redactor.text, words))
+    line = shlex.join(mask_words(map(redactor.text, words)))
     print(f"zrun: warning: this launch is not watched, because {why}: {line}", file=sys.stderr, flush=True)
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
-from zrun.client import slurm_record, unlisted_runs
+from zrun.client import credential_store, slurm_record, unlisted_runs
 from zrun.client.disk_use import add_disk_use, without_deleted
 from zrun.client.job_argument import choose
 from zrun.client.lookup import Target, as_shown, read_json
@@ -22,7 +22,9 @@ from zrun.coordinator.stored_events import is_of_standing_cluster
 from zrun.core.errors import NotAllowedError, NotFoundError, UnreachableError, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.strings import credentials
 from zrun.core.strings.formatting import format_timestamp
+from zrun.core.strings.text import map_leaves
 from zrun.decisions.views.decoding import StatusView, decode, decode_status
 from zrun.decisions.views.job_list import first_start, format_command, matches, searchable_reason, secrets_of
 
@@ -125,7 +127,8 @@ class RunCatalog:
     def _read_command(self, target: Target) -> str:
         """Return the run's command for display, and note its credentials."""
         spec = read_json(target.folder.spec_json) if target.folder else {}
-        self.secrets |= secrets_of(spec)
+        kept = credential_store.read(target.job)
+        self.secrets |= secrets_of(map_leaves(spec, str, lambda text: credentials.reveal(text, kept)))
         return format_command(decode(StoredSpec, spec)["run"])
 
     def _matches(self, target: Target, words: str) -> bool:

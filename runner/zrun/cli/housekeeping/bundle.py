@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zrun.client import unpacked_bundle
+from zrun.client import credential_store, unpacked_bundle
 from zrun.client.lookup import Target, read_json, read_token
 from zrun.client.stored import StoredSpec
 from zrun.core import env
@@ -45,6 +45,7 @@ def collect(target: Target, folder: RunFolder, lines: int) -> dict[str, str]:
     job_variables = stored["env"]
     secret_names = [*stored["secrets"], *(notifier["url_secret"] for notifier in stored["notify"]), env.TOKEN]
     scrubber = Scrubber([read_token(folder), *env.select(secret_names).values()])
+    scrubber.learn_values(credential_store.read(folder.job).values())
     # The scrubber also learns the secrets in every environment that the job may have seen.
     setup_envs = (read_json(path).get("variables") or {} for path in folder.root.glob("node-*/setup-environment.json"))
     for variables in (env.snapshot(), job_variables, read_json(folder.root / "env.json"), *setup_envs):

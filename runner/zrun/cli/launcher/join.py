@@ -25,6 +25,7 @@ from zrun.cli.output.rank_output import LocalRanks, RankLines
 from zrun.client import registry
 from zrun.client.http import Client
 from zrun.core import env
+from zrun.core.auth.exposed_token import remove_token
 from zrun.core.errors import Exit, UnreachableError, ZrunError
 from zrun.core.host import atomic_files, private_files
 from zrun.core.release import stamp
@@ -140,6 +141,8 @@ def _serve(
         received_signals = joined_agent.follow(display, signals)
 
         job_code = command.read_exit_code()  # None if the agent has not seen the job end
+        if job_code is not None and env.UNSHARED_RUN_DIR in variables:
+            remove_token(run_folder)
         lost_output = (
             display.output_passthrough is not None
             and display.output_passthrough.finish(Exit.DONE, signals) != Exit.DONE

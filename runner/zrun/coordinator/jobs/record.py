@@ -43,6 +43,7 @@ from zrun.decisions.views.losses import bad_losses_view
 from zrun.decisions.views.no_contact import show_no_contact
 from zrun.decisions.views.schema import JobSummary
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
+from zrun.spec.secret_values import reveal_credentials, select_redacted
 from zrun.wire.beats import Beat
 from zrun.wire.order import JobConfig
 from zrun.wire.profile import Profile
@@ -88,7 +89,7 @@ class JobRecord:
         self.folder = RunFolder(Path(submitted.run_dir))
         self.environment = environment
         self._clock = clock
-        self.redactor = Redactor(environment.secrets.values())
+        self.redactor = Redactor(select_redacted(submitted.spec, environment.secrets).values())
 
         self.machine = JobMachine(JobId(self.id))
         if saved_state is not None:
@@ -103,7 +104,7 @@ class JobRecord:
         """When a request last looked the job up."""
 
         self._submitted_spec = spec_from_dict(submitted.spec)
-        self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec))
+        self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec_with_credentials))
         """What looks like a credential in the job's current and earlier commands.
 
         Unlike declared secrets, these values are stored on disk. They are only hidden from viewers.
@@ -188,6 +189,11 @@ class JobRecord:
         )
 
     @property
+    def spec_with_credentials(self) -> JobSpec:
+        """The current spec as it was given. Never store it."""
+        return reveal_credentials(self.spec, self.environment.secrets)
+
+    @property
     def missing_secrets(self) -> list[str]:
         """Secrets that have no value because the job was submitted to an earlier coordinator process."""
         return [name for name in self.spec.secret_names if name not in self.environment.secrets]
@@ -226,7 +232,7 @@ class JobRecord:
             actions = [RecordEvent("own-failure", {"error": f"{type(error).__name__}: {error}"}, entry.n)]
 
         if self.spec is not previous_spec:
-            self.guessed_secrets |= secrets_of(spec_to_dict(self.spec))
+            self.guessed_secrets |= secrets_of(spec_to_dict(self.spec_with_credentials))
         if self.state.attempt != previous_attempt:
             # The launch's first attempt replaces the infinite start. For later attempts, `min` changes nothing.
             self.max_duration_start = min(self.max_duration_start, parse_timestamp(entry.wall_timestamp))
@@ -289,12 +295,14 @@ class EnvironmentStore:
     def build_job_config(self, job: JobRecord) -> JobConfig:
         """Build the job config for agents. It includes the workers' secrets, but not the `notify` URLs."""
         spec = job.spec
-        secrets = {name: value for name, value in job.environment.secrets.items() if name in spec.secrets}
+        names = {*spec.secrets, *spec.credential_names}
+        redacted = select_redacted(spec_to_dict(spec), job.environment.secrets)
+        secrets = {name: value for name, value in redacted.items() if name in names}
         # `split_binary` sets apart the values that are not valid UTF-8, so that they can be sent as bytes.
         return JobConfig(
             job.id,
             str(job.folder.root),
-            spec_to_dict(spec),
+            spec_to_dict(job.spec_with_credentials),
             dict(job.environment.env),
             secrets,
             leaves_strays=self.leaves_strays,

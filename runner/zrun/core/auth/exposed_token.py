@@ -2,6 +2,8 @@
 
 A new launch replaces such a token. Within a launch, the job's agents and viewers still depend on it. So a coordinator
 that restarts only closes the file again, and leaves a marker for the next launch.
+
+The token is deleted when its job has ended.
 """
 
 import secrets
@@ -65,3 +67,10 @@ def close_token(folder: RunFolder) -> bool:
     with suppress(OSError):  # the coordinator then refuses the token
         locate_token(folder).chmod(0o600)
     return True
+
+
+def remove_token(folder: RunFolder) -> None:
+    """Delete the token of a job that has ended, so that a copy of the project does not hold it."""
+    for path in (locate_token(folder), folder.token):
+        with suppress(OSError):
+            path.unlink()

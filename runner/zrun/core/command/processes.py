@@ -25,6 +25,7 @@ from zrun.core.host import atomic_files, procfs, syscalls
 from zrun.core.host.procfs import PROC, Proc
 from zrun.core.ipc.command_folder import CommandFolder
 from zrun.core.ipc.events import admission_path, has_spawned_group
+from zrun.core.strings.credentials import mask_words
 from zrun.core.strings.redact import Redactor
 
 # Two messages that the host may print when the command has ended.
@@ -148,7 +149,7 @@ class Escapes:
         """Return a process's arguments without secrets. The command may have given it other values of them."""
         process_values = [os.fsdecode(procfs.environ(pid).get(name.encode(), b"")) for name in self._secret_names]
         redactor = Redactor([*env.select(self._secret_names).values(), *process_values])
-        return list(map(redactor.text, _words(pid)))
+        return mask_words(map(redactor.text, _words(pid)))
 
     def _describe(self, stat: procfs.ProcessStat, now: float) -> str:
         """Return the warning about this process, or "" if it needs none."""

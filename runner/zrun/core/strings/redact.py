@@ -25,11 +25,17 @@ _SECRET_NAME: Final = re.compile(
     r"(?:^|[-_.])(?:token|secret|passw(?:or)?d|pass|passphrase|credentials?|auth|webhook|key|apikey)$|secret|password",
     re.IGNORECASE,
 )
+_ORDINARY_NAME: Final = re.compile(
+    r"(?:^|[-_.])(?:(?:[be]os|eot|pad|unk|sep|cls|mask|stop)[-_]token"
+    r"|(?:input|output|label|target|text|prompt|response)[-_]key)$",
+    re.IGNORECASE,
+)
+"""A tokenizer's special tokens, and the columns of a dataset."""
 
 
 def looks_secret(name: str) -> bool:
     """Whether a variable or option of this name usually holds a credential, as HF_TOKEN and --api-key do."""
-    return bool(_SECRET_NAME.search(name))
+    return bool(_SECRET_NAME.search(name)) and not _ORDINARY_NAME.search(name)
 
 
 def _spellings_of(value: str) -> Iterator[str]:

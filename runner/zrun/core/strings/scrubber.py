@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Final
 
+from zrun.core.strings import credentials
 from zrun.core.strings.redact import MASK, Redactor, looks_secret
 
 _MIN_SECRET_LENGTH: Final = 8
@@ -41,10 +42,10 @@ class Scrubber:
         self._redactor = Redactor(secrets)
 
     def learn_variables(self, variables: Mapping[str, str]) -> None:
-        self._add_suspected_secrets(value for name, value in variables.items() if looks_secret(name))
+        self.learn_values(value for name, value in variables.items() if looks_secret(name))
 
     def learn_text(self, text: str) -> None:
-        self._add_suspected_secrets(_named_values(text))
+        self.learn_values(_named_values(text))
 
     def scrub(self, text: str) -> str:
         text = _FORMATS.sub(MASK, self._redactor.text(text))
@@ -57,7 +58,7 @@ class Scrubber:
         has_ellipsis = "…" in text or "..." in text
         return self.scrub(self._redactor.redact_around_ellipses(text) if has_ellipsis else text)
 
-    def _add_suspected_secrets(self, values: Iterable[str]) -> None:
+    def learn_values(self, values: Iterable[str]) -> None:
         self._redactor.add_secrets([value for value in values if len(value) >= _MIN_SECRET_LENGTH and value != MASK])
 
 
@@ -75,7 +76,7 @@ def scrub_words(words: tuple[str, ...]) -> tuple[str, ...]:
     scrub = Scrubber(find_secrets(words)).scrub
     clean_words = []
     previous = ""
-    for word in words:
+    for word in credentials.mask_words(words):
         follows_secret_option = re.fullmatch(r"--[\w.-]+", previous) and looks_secret(previous)
         if follows_secret_option and not word.startswith("-"):
             clean_words.append(MASK)

@@ -7,6 +7,7 @@
 - adoption.py continues a run whose directory is gone, from its checkpoints.
 - buckets.py warns if a second launch may not see the run's lease.
 - access_token.py replaces a token that other users could read, and keeps one off a volume that maps users.
+- credentials.py keeps a job's credentials out of its run, and supplies them for a resume.
 - checkpoint_dir.py refuses a `checkpoint.dir` that is unreachable or belongs to another run.
 - plan_check.py warns of a model that will not fit.
 - unused_fields.py finds the fields that cannot take effect.

@@ -4,6 +4,7 @@ import os
 import secrets
 from contextlib import suppress
 
+from zrun.client import credential_store
 from zrun.client.lookup import read_token, token_from_env
 from zrun.client.registry import state_folder
 from zrun.core import env
@@ -11,6 +12,7 @@ from zrun.core.auth.exposed_token import linked_token_name, locate_token, replac
 from zrun.core.host import atomic_files, private_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
+from zrun.core.storage import reads
 from zrun.launch.runs_on_volume import is_on_volume
 from zrun.launch.supervisor import backend
 from zrun.launch.supervisor.files import living_children
@@ -18,10 +20,15 @@ from zrun.spec.job import JobSpec
 
 
 def secure_token(folder: RunFolder, given_token: str = "") -> None:
-    """Replace an exposed token. Raises UsageError if the file system has no private files.
+    """Replace an exposed or deleted token. Raises UsageError if the file system has no private files.
 
     `given_token` is one that other nodes already have. It takes the place of the run's own in any case.
     """
+    if not reads.exists(folder.token, follow_links=False):  # the job had ended
+        if not given_token and backend.read(folder).port:  # see `retire_token`
+            given_token = credential_store.read(folder.job).get(env.TOKEN) or token_from_env()
+        replace_token(folder, given_token)
+        return
     if not was_exposed(folder):
         if given_token:
             replace_token(folder, given_token)

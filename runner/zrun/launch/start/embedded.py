@@ -35,6 +35,7 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.same_command import Command
+from zrun.launch.start import credentials
 from zrun.launch.start.access_token import place_token, secure_token
 from zrun.launch.start.buckets import describe_unsure_lease
 from zrun.launch.start.checkpoint_dir import check_checkpoints, check_not_in_use
@@ -98,6 +99,8 @@ def prepare_run(
         lease = _take_run(spec, folder, choice)
         lock.callback(lease.release)  # in case of an error; by the start, the supervisor has it
         is_new = choice.folder is None or _is_only_submitted(choice, folder)
+        given_spec = spec
+        spec = credentials.withhold(folder, spec)
         if is_new:
             choice = replace(choice, folder=None)  # for the heading and the caller: no earlier run is continued
             secure_token(folder, token)
@@ -120,7 +123,7 @@ def prepare_run(
         if is_new and not is_explained and (notice := lost_runs.describe_left_checkpoints(folder, spec)):
             say(f"zrun: {notice}")
         _print_notices(spec, folder, backend)
-        check_plan(spec, folder, here=is_local)  # prints the warnings of `zrun plan`
+        check_plan(given_spec, folder, here=is_local)  # prints the warnings of `zrun plan`
 
         heading = f"{folder.job}: {_describe_start(spec, origin, choice)} in {folder.root}"
         if observer.activity:

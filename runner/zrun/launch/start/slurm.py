@@ -29,12 +29,14 @@ from zrun.core.strings.formatting import format_list
 from zrun.launch import runs
 from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
+from zrun.launch.start import credentials
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.embedded import announce_choice, create_run, reject_other_users_run
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.render import slurm, slurm_flags
 from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, keep_seeding, spec_from_dict, spec_to_dict
+from zrun.spec.secret_values import hide_credentials
 from zrun.spec.write import to_yaml
 
 
@@ -101,11 +103,12 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
 
         for (job_file, choice), folder in zip(planned, folders, strict=True):
             task = job_file.task
+            spec = credentials.withhold(folder, job_file.spec)
             if choice.folder is None:
                 job = SlurmJob(accepted.id, requeue_count=0, array_task=task)
-                runs.write_job(folder, spec_to_dict(job_file.spec), to_yaml(job_file.spec), job)
+                runs.write_job(folder, spec_to_dict(spec), to_yaml(spec), job)
             job_file.additions.write(folder)  # what the command line and the shell add to the job file
-            accepted.record_in(folder, task, _describe_submission(job_file.spec, request.file, agent_flags))
+            accepted.record_in(folder, task, _describe_submission(spec, request.file, agent_flags))
         return folders
 
 
@@ -147,9 +150,9 @@ def _announce_submitted(job_file: JobFile, choice: RunChoice) -> RunFolder:
     submission = slurm_record.read_submission(folder)
     stored_spec = submission["spec"] if submission else {}
     kept = keep_milestones(keep_seeding(job_file.spec, stored_spec), stored_spec)
-    current_spec = spec_to_dict(keep_data_limit(kept, stored_spec))
+    current_spec = spec_to_dict(hide_credentials(keep_data_limit(kept, stored_spec))[0])
     # The round trip fills in the defaults of any fields that the stored spec lacks.
-    submitted_spec = spec_to_dict(spec_from_dict(submission["spec"])) if submission else current_spec
+    submitted_spec = spec_to_dict(hide_credentials(spec_from_dict(stored_spec))[0]) if submission else current_spec
     if changed := [field for field in current_spec if current_spec[field] != submitted_spec[field]]:
         say(
             f"zrun: warning: {folder.job} keeps the {format_list(changed, 5)} of its submission; "

@@ -7,12 +7,15 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from zrun.client import slurm_record
-from zrun.client.stored import read_supervisor
-from zrun.core.auth.exposed_token import locate_token
+from zrun.client import credential_store, slurm_record
+from zrun.client.lookup import read_token
+from zrun.client.stored import read_state, read_supervisor
+from zrun.core import env
+from zrun.core.auth.exposed_token import locate_token, remove_token, was_exposed
 from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.procfs import ProcessStat, read_stat
 from zrun.core.run_dir import RunFolder
+from zrun.core.states import JobState
 from zrun.core.storage import reads
 from zrun.launch.supervisor import backend
 
@@ -44,6 +47,24 @@ def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
         if (stat := read_stat(child["pid"])) and stat.alive and stat.started == child["started"]:
             children[name] = stat
     return children
+
+
+def retire_token(folder: RunFolder) -> None:
+    """Take the token out of the directory of a job that has ended, unless Slurm may requeue the job.
+
+    Nodes that join by themselves may have been given this token, and come with it again at a resume. So such a run's
+    token moves into the private state directory, and stays where it is if that fails.
+    """
+    with contextlib.suppress(OSError):
+        is_preempted_batch_job = read_state(folder) == JobState.PREEMPTED and slurm_record.read(folder) is not None
+        if is_preempted_batch_job and not slurm_record.is_stop_requested(folder):
+            return
+        if backend.read(folder).port:
+            token = "" if was_exposed(folder) else read_token(folder)
+            credential_store.keep(folder.job, {env.TOKEN: token})
+            if token and credential_store.read(folder.job).get(env.TOKEN) != token:
+                return
+        remove_token(folder)
 
 
 class LaunchFiles:

@@ -22,7 +22,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, OVER_UNWRITTEN
 from zrun.core.storage import reads
 from zrun.launch.supervisor import backend, crash_loop
-from zrun.launch.supervisor.files import LaunchFiles, hold_lock
+from zrun.launch.supervisor.files import LaunchFiles, hold_lock, retire_token
 from zrun.launch.supervisor.process import Child, children_of
 from zrun.launch.supervisor.run_lease import TAKEN_OVER, RunLease
 from zrun.launch.supervisor.time_limit import TimeLimitWatch
@@ -129,6 +129,8 @@ class Supervision(ABC, Generic[C]):
         if self.failure_reason:
             self.log(self.failure_reason)
         self.end()
+        if not self.failure_reason:
+            retire_token(self.folder)
         self._write_state()
         lease.release()
         return 1 if self.failure_reason else 0

@@ -133,7 +133,8 @@ def _read_admin_token(target: Target) -> str:
     elif target.folder:
         admin_token = read_token(target.folder)
     if not admin_token:
-        raise NotFoundError(f"no token is known for {target.job}")
+        hint = "" if target.coordinator else "a run has one only until its job ends; `zrun dashboard` still shows it"
+        raise NotFoundError(f"no token is known for {target.job}", hint)
     return admin_token
 
 

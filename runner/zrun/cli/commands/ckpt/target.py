@@ -10,6 +10,7 @@ import click
 
 from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.options import complete_job
+from zrun.client import credential_store
 from zrun.client.lookup import find
 from zrun.client.stored import read_spec
 from zrun.client.unpacked_bundle import require_whole_run
@@ -19,6 +20,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, is_url, parse_location
+from zrun.core.strings import credentials
 from zrun.formats.checkpoint import manifest
 from zrun.formats.checkpoint.directory import CheckpointInfo, scan
 
@@ -60,8 +62,10 @@ def _run_checkpoint_dir(root: Path) -> StoragePath:
     spec = read_spec(RunFolder(root))
     location = parse_location(spec["checkpoint"]["dir"], root)
     if not isinstance(location, Path):  # the job's own variables may name its store (AWS_ENDPOINT_URL, AWS_PROFILE)
-        for name, value in spec["env"].items():
-            if not env.get(name):
+        kept = credential_store.read(root.resolve().name)
+        for name, text in spec["env"].items():
+            value = credentials.reveal(text, kept)
+            if not env.get(name) and not credentials.REFERENCE.search(value):
                 env.put(name, value)
     return location
 

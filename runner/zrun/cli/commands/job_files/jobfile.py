@@ -13,8 +13,10 @@ from zrun.core import env
 from zrun.core.errors import SpecError, UsageError, ZrunError
 from zrun.core.host import atomic_files
 from zrun.core.ids import dns_label, to_job_name
+from zrun.core.strings.credentials import mask_words
 from zrun.core.strings.secret_references import reveal_variables
 from zrun.launch.start.checkpoint_dir import check_checkpoints
+from zrun.spec.secret_values import hide_credentials
 
 
 @click.command()
@@ -65,10 +67,12 @@ def check(file: Path, overrides: tuple[str, ...], env_files: tuple[Path, ...], a
         console.say(f"zrun: {text}", "yellow")
 
     if as_json:
-        console.put_json({"file": str(file), "spec": spec_to_dict(spec), "not_in_force": unused_field_warnings})
+        console.put_json(
+            {"file": str(file), "spec": spec_to_dict(hide_credentials(spec)[0]), "not_in_force": unused_field_warnings}
+        )
         return 0
     nodes = str(spec.nodes_min) if spec.nodes_min == spec.nodes_max else f"{spec.nodes_min}:{spec.nodes_max}"
-    run = shorten(shlex.join(spec.run))
+    run = shorten(shlex.join(mask_words(spec.run)))
     console.put(f"{file}: valid. {spec.name}: {run} on {nodes} node(s) x {spec.nproc_per_node} rank(s)")
     return 0
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 import msgspec
 
 from zrun.cli.commands.running.torchrun_form import name_for
+from zrun.client import credential_store
 from zrun.client.stored import read_spec
 from zrun.core import env, split_runs
 from zrun.core.errors import Exit
@@ -78,6 +79,7 @@ def finish_host(folder: RunFolder | None, code: int) -> int:
     command_status = read_or_empty(folder.root / OUTCOME_FILE)
     command_record.withdraw(folder)
     shutil.rmtree(folder.root, ignore_errors=True)
+    credential_store.forget(folder.job)
 
     if not command_status.isdecimal():  # the file was empty or unreadable
         return code

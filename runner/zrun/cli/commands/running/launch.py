@@ -49,6 +49,7 @@ from zrun.launch import command_record, lost_runs, runs, runs_on_volume, slurm_r
 from zrun.launch.job_file import JobFile
 from zrun.launch.node_access import JoinWatch
 from zrun.launch.observer import RunObserver, has_only_launched, is_needless_stage
+from zrun.launch.start import credentials
 from zrun.launch.start.cluster import submit_run
 from zrun.launch.start.embedded import Origin, PreparedRun, prepare_run, switch_to_earlier_run
 from zrun.launch.start.unused_fields import Way, find_unused
@@ -60,6 +61,7 @@ from zrun.launch.task_signals import TaskSignals
 from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.load import read_source
+from zrun.spec.secret_values import hide_credentials
 from zrun.spec.write import to_yaml
 
 
@@ -204,8 +206,9 @@ def launch(
     )
     export_secrets(spec, job_input.from_files)
     if dry_run:
-        _print_spec(spec, as_json=as_json)
+        _print_spec(hide_credentials(spec)[0], as_json=as_json)
         return Exit.DONE
+    spec = credentials.supply(spec)  # the file may be a copy of a run's job.yaml
 
     if on is None:
         on = "local" if agents else default_target(spec)
@@ -292,7 +295,7 @@ def _find_resumed_job(runs_dir: Path) -> JobSpec | None:
     if submission is None or not submission["resumed_spec"]:
         return None
 
-    spec = spec_from_dict(submission["resumed_spec"])
+    spec = credentials.supply(spec_from_dict(submission["resumed_spec"]))
     runs.check_secrets(spec.secret_names)
     return spec
 

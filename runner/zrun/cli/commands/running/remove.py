@@ -21,7 +21,7 @@ from zrun.cli.housekeeping.removal import (
 )
 from zrun.cli.options import complete_job, json_option, parse_age
 from zrun.cli.output import console
-from zrun.client import registry, slurm_queue, slurm_record
+from zrun.client import credential_store, registry, slurm_queue, slurm_record
 from zrun.client.lookup import find
 from zrun.core.errors import Exit, UsageError
 from zrun.core.run_dir import RunFolder
@@ -177,6 +177,7 @@ def _remove(
                     command_record.withdraw(folder)
                 problems = [f"{folder.job}: {obstacle}"] if obstacle else plan_removal(folder).execute()
             row["deleted"] = not problems
+            _forget_credentials(folder)
             errors += problems[:5]  # a few examples per run are enough to show
             if is_of_cluster and not reads.exists(folder.root):  # a run that keeps a checkpoint stays listed
                 try:
@@ -194,6 +195,14 @@ def _remove(
     if as_json:
         console.put_json(all_rows)
     return Exit.OWN_FAILURE if errors else Exit.DONE
+
+
+def _forget_credentials(folder: RunFolder) -> None:
+    """Delete them once the run is gone. The deleted directory may have been a copy of the registered one."""
+    if credential_store.read(folder.job):
+        registered = (RunFolder(entry.folder) for entry in registry.list_runs() if entry.job == folder.job)
+        if not any(reads.may_exist(run.spec_json) for run in (folder, *registered)):
+            credential_store.forget(folder.job)
 
 
 def _forget_absent(job: str, address: str, silent: set[str]) -> list[str]:

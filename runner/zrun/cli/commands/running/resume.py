@@ -43,6 +43,7 @@ from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.repeats import replaced_data
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options
+from zrun.launch.start import credentials
 from zrun.launch.start.access_token import place_token
 from zrun.launch.start.buckets import describe_unsure_lease
 from zrun.launch.start.continued import prepare_resume
@@ -231,6 +232,7 @@ def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any]) -> No
         why = f"{target.job} ran in a batch script that zrun has not submitted"
         raise UsageError(why, repeat_batch_script(target.job))
 
+    credentials.supply(spec)
     runs.check_secrets(spec.secret_names)
     with runs.launch_lock(folder.root.parent):
         check_not_held(target)  # another command may have been faster
@@ -245,6 +247,7 @@ def _prepare_here(
     """Take the run, and prepare its directory for a supervisor on this machine. The Backend says how agents start."""
     slurm_runs.check_not_stopped(folder)
     backend = restore_backend(folder)
+    credentials.supply(spec_from_dict(spec_json))
     runs.check_secrets(spec_from_dict(spec_json).secret_names)
     _restore_environment(folder, spec_from_dict(spec_json), repeated_flags)
     inherited.print_warnings(spec_json)

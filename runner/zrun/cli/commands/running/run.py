@@ -41,6 +41,7 @@ from zrun.launch.supervisor import slurm_job
 from zrun.spec.job import JobSpec
 from zrun.spec.launchers import torchrun
 from zrun.spec.launchers.translation import Translation
+from zrun.spec.secret_values import hide_credentials
 from zrun.spec.syntax.problem import Wrong, quoted
 from zrun.spec.write import to_yaml
 
@@ -140,7 +141,7 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     request = read_request(form, options, pairs, program)
     _warn_of_unused_fields(form, request.spec, pairs)
     if "dry-run" in options:
-        console.put_document(to_yaml(request.spec).rstrip())
+        console.put_document(to_yaml(hide_credentials(request.spec)[0]).rstrip())
         return Exit.DONE
 
     run_dir = Path(options["run-dir"]) if "run-dir" in options else None

@@ -29,6 +29,7 @@ from zrun.core.ids import to_job_name
 from zrun.core.interpreters import default_python
 from zrun.core.ipc.command_folder import NOTIFYING_JOB
 from zrun.core.resume_advice import TYPED
+from zrun.core.strings.credentials import hide_in_words
 from zrun.core.strings.scrubber import find_secrets
 from zrun.launch import rendezvous
 from zrun.launch.node_access import refuse_isolated_pod
@@ -197,7 +198,7 @@ def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run
     words += program
 
     sets_variable = any(name == "set" and value.startswith("env") for name, value in pairs)
-    may_hold_secret = sets_variable or bool(find_secrets(tuple(words)))
+    may_hold_secret = sets_variable or bool(find_secrets(tuple(words))) or hide_in_words(words, {}) != words
     is_scheduled = slurm_job.from_env() is not None or bool(env.get("KUBERNETES_SERVICE_HOST"))
     typed = shlex.join(words)
     is_printable = typed.isprintable() and len(typed) <= _LONGEST_TYPED
