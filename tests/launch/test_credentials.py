@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from zrun.agent.node_command import NodeCommand
 from zrun.cli.main import main
 from zrun.client import credential_store
 from zrun.client.stored import read_spec
@@ -22,6 +23,7 @@ from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.secret_values import hide_credentials, select_redacted
+from zrun.wire.order import JobConfig
 
 VALUE = "a-made-up-credential"
 
@@ -111,3 +113,11 @@ def test_deleting_a_run_deletes_its_values_but_deleting_a_copy_does_not(tmp_path
 def test_a_password_that_may_be_part_of_a_path_is_not_redacted(value, is_redacted):
     _, values = hide_credentials(JobSpec("train", ["train.py", "--password", value]))
     assert bool(select_redacted({"workdir": "/home/me/llama-finetune"}, values)) == is_redacted
+
+
+def test_a_joined_node_stores_none_of_its_own_credentials_and_redacts_them(tmp_path, spec):
+    NodeCommand(tmp_path).write(spec, tmp_path)
+    assert VALUE not in (tmp_path / "command.json").read_text()
+    config = NodeCommand(tmp_path).apply(JobConfig("train-0000aa", "", {}, {}, {}))
+    assert (config.spec["run"], config.spec["env"]) == (spec.run, spec.env)
+    assert VALUE in config.secrets.values()

@@ -17,7 +17,7 @@ from zrun.core.storage import reads
 from zrun.core.strings import credentials
 from zrun.core.strings.text import map_leaves
 from zrun.spec.job import JobSpec
-from zrun.spec.secret_values import hide_credentials
+from zrun.spec.secret_values import hide_credentials, select_redacted
 from zrun.wire.order import JobConfig
 
 _OWN_FIELDS: Final = ("run", "workdir", "python", "active_python", "env", "numa_binding", "torchrun")
@@ -43,9 +43,7 @@ class NodeCommand:
 
     @cached_property
     def _settings(self) -> dict[str, Any]:
-        stored = msgspec.json.decode(self._command_file.read_bytes())
-        variables = env.snapshot()
-        command: dict[str, Any] = map_leaves(stored, str, lambda text: credentials.reveal(text, variables))
+        command: dict[str, Any] = msgspec.json.decode(self._command_file.read_bytes())
         return command
 
     @property
@@ -75,8 +73,13 @@ class NodeCommand:
         return bool(config.job == Path(self._settings["run_dir"]).name and earlier == self._earlier_attempts)
 
     def apply(self, config: JobConfig) -> JobConfig:
+        stored = self._settings["spec"]
+        values = {name: value for name, value in env.snapshot().items() if name.startswith(credentials.PREFIX)}
         return msgspec.structs.replace(
-            config, spec=config.spec | self._settings["spec"], run_dir=self._settings["run_dir"]
+            config,
+            spec=config.spec | map_leaves(stored, str, lambda text: credentials.reveal(text, values)),
+            run_dir=self._settings["run_dir"],
+            secrets=config.secrets | select_redacted(stored, values),
         )
 
     def mark_replaced(self) -> None:

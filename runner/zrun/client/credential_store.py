@@ -43,8 +43,10 @@ def find(names: Collection[str]) -> dict[str, str]:
     A name has its value's digest, so it also serves a job file that was copied from a run.
     """
     values = env.select(names)
+    if values.keys() >= set(names):
+        return values
     with suppress(OSError):
-        for path in reads.list_folder(state_folder() / "credentials") if set(names) - values.keys() else ():
+        for path in reads.list_folder(state_folder() / "credentials"):
             values = {name: value for name, value in read(path.stem).items() if name in names} | values
     return values
 

@@ -47,15 +47,15 @@ def hide_secrets(spec: JobSpec, variables: Mapping[str, str]) -> JobSpec:
 
 def hide_credentials(spec: JobSpec) -> tuple[JobSpec, dict[str, str]]:
     """Return the job with references in place of its undeclared credentials, and their values by name."""
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     hidden = replace(
         spec,
-        run=credentials.hide_in_words(spec.run, found),
-        env=credentials.hide_in_variables(spec.env, found),
-        setup=spec.setup and credentials.hide_in_text(spec.setup, found),
-        restart=replace(spec.restart, args=credentials.hide_in_words(spec.restart.args, found)),
+        run=credentials.hide_in_words(spec.run, values),
+        env=credentials.hide_in_variables(spec.env, values),
+        setup=spec.setup and credentials.hide_in_text(spec.setup, values),
+        restart=replace(spec.restart, args=credentials.hide_in_words(spec.restart.args, values)),
     )
-    return hidden, found
+    return hidden, values
 
 
 def reveal_credentials(spec: JobSpec, values: Mapping[str, str]) -> JobSpec:

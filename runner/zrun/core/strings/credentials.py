@@ -39,10 +39,10 @@ _KNOWN_FORMAT: Final = re.compile(
 """Tokens of Hugging Face, OpenAI, GitHub and Slack, and JSON web tokens."""
 
 
-def hide_in_text(text: str, found: dict[str, str], name: str = "") -> str:
-    """Return `text` with references, and add their values to `found`. `name` is the option or variable that has it."""
+def hide_in_text(text: str, values: dict[str, str], name: str = "") -> str:
+    """Return `text` with references, which it adds to `values`. `name` is the option or variable that has it."""
     if _is_named_credential(name, text):
-        return _refer(name, text, found)
+        return _refer(name, text, values)
 
     named = (match for match in _NAMED.finditer(text) if _is_named_credential(match["name"], match["value"]))
     in_urls = (match for match in _URL_PASSWORD.finditer(text) if not match["value"].startswith(("$", "{")))
@@ -55,12 +55,12 @@ def hide_in_text(text: str, found: dict[str, str], name: str = "") -> str:
     position = 0
     for (start, end), label in sorted(places, key=lambda place: place[0][0]):
         if start >= position:
-            pieces += [text[position:start], _refer(label, text[start:end], found)]
+            pieces += [text[position:start], _refer(label, text[start:end], values)]
             position = end
     return "".join([*pieces, text[position:]])
 
 
-def hide_in_words(words: Iterable[str], found: dict[str, str]) -> list[str]:
+def hide_in_words(words: Iterable[str], values: dict[str, str]) -> list[str]:
     """Like `hide_in_text`, for a command line."""
     hidden = []
     previous_option = ""
@@ -68,9 +68,9 @@ def hide_in_words(words: Iterable[str], found: dict[str, str]) -> list[str]:
         option, equals, value = word.partition("=")
         is_option = re.fullmatch(r"--?[\w.-]+", option) is not None
         if is_option and equals:
-            hidden.append(f"{option}={hide_in_text(value, found, option)}")
+            hidden.append(f"{option}={hide_in_text(value, values, option)}")
         else:
-            hidden.append(hide_in_text(word, found, previous_option))
+            hidden.append(hide_in_text(word, values, previous_option))
         previous_option = word if is_option and not equals else ""
     return hidden
 
@@ -80,8 +80,8 @@ def mask_words(words: Iterable[str]) -> list[str]:
     return [REFERENCE.sub(MASK, word) for word in hide_in_words(words, {})]
 
 
-def hide_in_variables(variables: Mapping[str, str], found: dict[str, str]) -> dict[str, str]:
-    return {name: hide_in_text(value, found, name) for name, value in variables.items()}
+def hide_in_variables(variables: Mapping[str, str], values: dict[str, str]) -> dict[str, str]:
+    return {name: hide_in_text(value, values, name) for name, value in variables.items()}
 
 
 def reveal(text: str, values: Mapping[str, str]) -> str:
@@ -99,8 +99,8 @@ def _is_named_credential(name: str, value: str) -> bool:
     return is_value and _NAME.fullmatch(name) is not None
 
 
-def _refer(label: str, value: str, found: dict[str, str]) -> str:
+def _refer(label: str, value: str, values: dict[str, str]) -> str:
     digest = hashlib.sha256(value.encode("utf-8", "backslashreplace")).hexdigest()[:8]
     name = PREFIX + "_".join([*re.findall("[A-Za-z0-9]+", label), digest]).upper()
-    found[name] = value
+    values[name] = value
     return reference_to(name)
