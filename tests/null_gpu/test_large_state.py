@@ -10,7 +10,7 @@ STATE_BYTES = 1_200_000_000
 @pytest.mark.e2e
 @pytest.mark.system("g++")
 @pytest.mark.timeout(600)
-def test_each_attempt_takes_a_snapshot_and_then_pins_the_next_slot(null_gpu_job, tmp_path):
+def test_each_attempt_pins_a_slot_before_its_snapshot(null_gpu_job, tmp_path):
     log = tmp_path / "driver.log"
     job = null_gpu_job(str(SCRIPTS / "large_state.py"), nproc=1, every=10_000, env={"NULL_GPU_LOG": str(log)})
 
@@ -23,7 +23,7 @@ def test_each_attempt_takes_a_snapshot_and_then_pins_the_next_slot(null_gpu_job,
 
     job.start()
     first_step = job.until("the first snapshot", resume_step, within_s=240)
-    job.until("a pinned slot", pinned_slots)
+    assert pinned_slots()
     job.until("the second snapshot", lambda: resume_step() > first_step, within_s=240)
     job.until("two pinned slots", lambda: pinned_slots() == 2)
     (job.folder / "kill").touch()
