@@ -6,7 +6,7 @@ import pytest
 
 from zrun.agent.node_command import NodeCommand
 from zrun.cli.main import main
-from zrun.client import credential_store
+from zrun.client import credential_store, slurm_record
 from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.errors import UsageError
@@ -14,13 +14,16 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.strings.credentials import PREFIX
 from zrun.launch import runs
 from zrun.launch.job_changes import list_changes
+from zrun.launch.job_file import JobFile
+from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.observer import RunObserver
 from zrun.launch.same_command import Command
-from zrun.launch.start import credentials
+from zrun.launch.start import credentials, slurm
 from zrun.launch.start.embedded import prepare_run
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.migrations.spec import read_stored_spec
+from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.spec.secret_values import hide_credentials, select_redacted
 from zrun.wire.order import JobConfig
@@ -121,3 +124,14 @@ def test_a_joined_node_stores_none_of_its_own_credentials_and_redacts_them(tmp_p
     config = NodeCommand(tmp_path).apply(JobConfig("train-0000aa", "", {}, {}, {}))
     assert (config.spec["run"], config.spec["env"]) == (spec.run, spec.env)
     assert VALUE in config.secrets.values()
+
+
+def test_a_submission_to_slurm_stores_no_credential(tmp_path, spec, monkeypatch):
+    monkeypatch.setattr(slurm, "_sbatch", lambda *_: slurm._AcceptedJob("7", "", {}))
+    request = RenderRequest(spec, tmp_path / "job.yaml", "zrun", text="name: train\nrun: train.py\n")
+    additions = JobFileRecord.of(spec, request.text, spec.run[1:], [], [])
+    (folder,) = slurm.submit(request, [JobFile(tmp_path / "runs", spec, additions=additions)], [])
+    assert files_with_value(folder) == []
+    leave_shell()
+    submitted = spec_from_dict(slurm_record.read_submission(folder)["spec"])
+    assert credentials.supply(submitted) == spec
