@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from zrun.core.ipc.rows import RowFlag, unpack_rows
+from zrun.core.run_dir import RunFolder
+from zrun.formats.logs import merge
 from zrun.wire.order import End, JobOrder
 from zrun.wire.report import Doing
 
@@ -160,6 +162,11 @@ def test_setup_runs_once_and_its_failure_is_a_distinct_outcome(place: Any) -> No
             await fake.run(1)
             failed = await fake.until_doing(Doing.FAILED, 1)
             assert (failed.failures[0]["kind"], failed.failures[0]["last_lines"]) == ("setup", ["preparing"])
+            logged = merge.first_error(RunFolder(place.run_dir), [1], set(), merge.Filter())
+            assert [line["msg"] for line in logged] == [
+                "[zrun: on a, the setup commands failed: code 1; node-a/setup.log has all their output]",
+                "preparing",
+            ]
             await fake.end(1)
             await fake.until_doing(Doing.IDLE, 1)
             (place.work / "ready").touch()

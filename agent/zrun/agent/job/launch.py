@@ -35,6 +35,7 @@ from zrun.agent.launch.launch_config import LaunchConfig
 from zrun.agent.launch.ranks import RankLauncher
 from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes
 from zrun.agent.logs.leftovers import drain_leftover_output
+from zrun.agent.logs.setup_output import log_setup_output
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
 from zrun.core.diagnosis.failure import Failure, FailureKind
@@ -167,7 +168,21 @@ class Launcher:
         else:
             outcome = f"failed: code {exit_code}"
         failure = self._job.failure(FailureKind.SETUP, f"the setup commands {outcome}")
+        self._log_setup_output(failure.message)
         return replace(failure, exit_code=exit_code, signal=signal, last_lines=self._job.read_log_tail(self._setup_log))
+
+    def _log_setup_output(self, problem: str) -> None:
+        """Put the output into the log of this node's first rank."""
+        job = self._job
+        plan = job.machine.state.record.plan
+        if plan is None:
+            return
+        try:
+            rank_count = torchrun.count_local_ranks(job.spec, plan, self._visible_gpus)
+        except LaunchError:  # the setup commands were to install the torch that counts the GPUs
+            rank_count = 1
+        first_rank = plan.ranks_of(plan.node_rank, rank_count).start
+        job.storage.post(partial(log_setup_output, self._setup_log, job.paths, first_rank, problem, job.redactor))
 
     # --- step 2: the GPUs' memory
 
