@@ -6,7 +6,6 @@ which remembers its position in each log file, and remotely with a cursor from t
 
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -177,17 +176,14 @@ def _from_coordinator(
     }
     only_attempt = _number(attempt)
     with target.client(timeout_s=30.0) as client:
-        request = partial(client.read, target.job, "logs", **filters, first_error="true" if first_error else None)
-        request_chosen = partial(request, attempt=only_attempt, follow="true" if follow else None)
+        options = {"first_error": "true" if first_error else None, "follow": "true" if follow else None}
+        request = partial(client.read, target.job, "logs", attempt=only_attempt or attempt, **filters, **options)
         if tail or first_error:
-            answer = _last_lines(request_chosen, tail or MAX_REMOTE_LINES)
-            if attempt == "all":
-                yield from _with_earlier_attempts(answer, request, tail, first_error=first_error)
-            else:
-                yield from answer["lines"]
+            answer = _last_lines(request, tail or MAX_REMOTE_LINES)
+            yield from answer["lines"]
             cursor = answer.get("cursor")
         else:
-            cursor = yield from _all_lines(request_chosen, request, with_earlier_attempts=attempt == "all")
+            cursor = yield from _all_lines(request)
 
         if not follow or cursor is None:
             return
@@ -206,7 +202,7 @@ def _from_coordinator(
 
 
 def _last_lines(request: Callable[..., Any], count: int) -> dict[str, Any]:
-    """Return the answer with an attempt's last `count` lines, however many requests the search for them takes."""
+    """Return the answer with the last `count` lines, however many requests the search for them takes."""
     answer: dict[str, Any] = request(tail=min(count, MAX_REMOTE_LINES))
     page = answer
     while "next_page" in page and (missing := count - len(answer["lines"])) > 0:
@@ -215,39 +211,13 @@ def _last_lines(request: Callable[..., Any], count: int) -> dict[str, Any]:
     return answer
 
 
-def _all_lines(
-    request_chosen: Callable[..., Any], request_any: Callable[..., Any], *, with_earlier_attempts: bool
-) -> Generator[Line, None, str | None]:
-    """Yield the chosen attempt's lines from its start, and return the cursor at their end, if one was requested."""
+def _all_lines(request: Callable[..., Any]) -> Generator[Line, None, str | None]:
+    """Yield the lines from their start, and return the cursor at their end, if one was requested."""
     options = {"tail": MAX_REMOTE_LINES, "from_start": "true"}
-    page = request_chosen(**options)
-    for attempt in range(1, page["attempt"] if with_earlier_attempts else 1):
-        with suppress(NotFoundError):  # this attempt has left no logs
-            yield from _all_lines(partial(request_any, attempt=attempt), request_any, with_earlier_attempts=False)
-
+    page = request(**options)
     yield from page["lines"]
     while "next_page" in page:
-        page = request_chosen(**options, page=page["next_page"])
+        page = request(**options, page=page["next_page"])
         yield from page["lines"]
     cursor: str | None = page.get("cursor")
     return cursor
-
-
-def _with_earlier_attempts(
-    latest_answer: dict[str, Any], request: Callable[..., Any], tail: int, *, first_error: bool
-) -> list[Line]:
-    """Return the lines of all attempts. A coordinator answers for one attempt at a time."""
-    lines: list[Line] = latest_answer["lines"]
-    for attempt in reversed(range(1, latest_answer["attempt"])):
-        count = (tail or MAX_REMOTE_LINES) if first_error else tail - len(lines)
-        if count <= 0:
-            break
-        try:
-            earlier_lines: list[Line] = _last_lines(partial(request, attempt=attempt), count)["lines"]
-        except NotFoundError:
-            continue  # this attempt has left no logs
-
-        if first_error and earlier_lines:
-            lines = []  # the earliest attempt with an error wins
-        lines = earlier_lines + lines
-    return lines

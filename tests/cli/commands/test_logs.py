@@ -402,6 +402,24 @@ def test_the_first_error_of_a_killed_rank_is_its_end_and_not_a_peers_error(make_
     assert "attempt 2 ended because of node b was lost" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("from_start", [False, True])
+@pytest.mark.parametrize("tail", [1, 2, 3, 100])
+def test_the_pages_of_all_attempts_have_each_line_once(make_run, write_log, from_start, tail):
+    folder = make_run("gpt2-0000aa")
+    attempts = range(1, 4 * coordinator_logs.MAX_ATTEMPTS, 2)
+    for attempt in attempts:
+        write_log(folder, attempt, attempt % 3, [f"{attempt}a", f"{attempt}b"])
+
+    found, page = [], ""
+    while page is not None:
+        query = coordinator_logs.LogQuery(tail, from_start=from_start, page=page, all_attempts=True)
+        answer = coordinator_logs.query_logs(folder, query, merge.Filter(), set())
+        texts = [line["msg"] for line in answer["lines"]]
+        assert len(texts) <= tail
+        found, page = found + texts if from_start else texts + found, answer.get("next_page")
+    assert found == [f"{attempt}{letter}" for attempt in attempts for letter in "ab"]
+
+
 def test_a_traceback_has_one_rank_prefix(make_run, write_log, capsys):
     write_log(make_run("gpt2-0000aa"), 1, 1, ["[rank1]:   File 'train.py'", "[rank0]: said by another"])
     assert messages(capsys) == ["[rank 1]   File 'train.py'", "[rank 1] [rank0]: said by another"]
@@ -417,7 +435,8 @@ def test_all_attempts_are_the_same_on_another_machine(make_run, write_log, capsy
     local_lines = messages(capsys, "--attempt", "all", *options)
 
     def read(job, route, *, tail, attempt, first_error, from_start=None, page="", **_):
-        query = coordinator_logs.LogQuery(tail, attempt, first_error == "true", from_start=bool(from_start), page=page)
+        options = {"from_start": bool(from_start), "page": page, "all_attempts": attempt == "all"}
+        query = coordinator_logs.LogQuery(tail, None, first_error == "true", **options)
         return coordinator_logs.query_logs(folder, query, merge.Filter(), set())
 
     monkeypatch.setattr(coordinator_logs, "MAX_SCAN_BYTES", scan_bytes)

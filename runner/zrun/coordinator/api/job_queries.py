@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, Literal, cast
 
 from fastapi import APIRouter, Depends, Query, Request
 from fastapi import Path as InPath
+from pydantic import Field
 
 from zrun.coordinator.api import stacks
 from zrun.coordinator.api.launch_routes import job_status
@@ -40,14 +41,13 @@ from zrun.decisions.views.job_list import MAX_FILTER_LENGTH
 from zrun.decisions.views.schema import JobDescription
 from zrun.formats.batches.lookup import look_up
 from zrun.formats.checkpoint.directory import scan
-from zrun.formats.logs import files
 from zrun.formats.logs.merge import Filter
 
 MOST_LINES: Final = 10_000
 LARGEST_NUMBER: Final = 1_000_000
 _MANIFEST_KEYS: Final = ("attempt", "batch", "bytes", "saved_at", "world_size", "strategy")
 
-Attempt = Annotated[int | None, Query(ge=1, le=LARGEST_NUMBER)]
+Attempt = Annotated[int, Field(ge=1, le=LARGEST_NUMBER)] | Literal["all"] | None
 Tail = Annotated[int, Query(ge=0, le=MOST_LINES)]
 Level = Literal["debug", "info", "warning", "error", "critical"]
 
@@ -206,8 +206,8 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
         response has `next_page`: repeat the request with that as `page`. `stopped_early` says that the search has
         reached its limit for one request before it had found `tail` lines.
 
-        With `follow`, the response has a cursor. Pass it as `after` to get newer lines, including those of later
-        attempts unless `attempt` is set.
+        `attempt` is a number or `all`. With `follow`, the response has a cursor. Pass it as `after` to get newer lines,
+        including those of later attempts unless `attempt` is a number.
         """
         line_filter = Filter(
             ranks=frozenset(parse_numbers(rank, "rank")) if rank else None,
@@ -218,7 +218,8 @@ def _add_logs(router: APIRouter, requested_job: Any) -> None:
             stream=stream,
             longest_match=logs.LONGEST_MATCH,
         )
-        query = logs.LogQuery(tail, attempt, first_error, follow, after, from_start, page)
+        number = None if attempt == "all" else attempt
+        query = logs.LogQuery(tail, number, first_error, follow, after, from_start, page, all_attempts=attempt == "all")
         return await asyncio.to_thread(_lines, record, query, line_filter)
 
 
@@ -231,15 +232,12 @@ def _batch(record: JobRecord, step: int | None, batch: str | None) -> dict[str, 
 
 
 def _lines(record: JobRecord, query: logs.LogQuery, line_filter: Filter) -> LogLines:
-    attempt = files.select_attempt(record.folder, query.attempt)
-    verdicts = [
-        incident.verdict
+    blamed = {
+        (incident.attempt, incident.verdict.rank)
         for incident in record.state.incidents
-        if incident.attempt == attempt and incident.verdict is not None
-    ]
-    blamed_ranks = {verdict.rank for verdict in verdicts if verdict.rank is not None}
-
-    page = logs.query_logs(record.folder, query, line_filter, blamed_ranks)
+        if incident.verdict is not None and incident.verdict.rank is not None
+    }
+    page = logs.query_logs(record.folder, query, line_filter, blamed)
     return cast(
         "LogLines", {"job": record.id, **page, "lines": escape_surrogates(record.redactor.value(page["lines"]))}
     )

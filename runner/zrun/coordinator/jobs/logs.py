@@ -1,10 +1,10 @@
-"""Queries an attempt's rank logs: a page of lines, the first error, or the lines after a cursor.
+"""Queries the rank logs of one attempt or all: a page of lines, the first error, or the lines after a cursor.
 
 Lines returned and bytes read are bounded, regardless of the query and the file sizes.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +22,8 @@ MAX_SCAN_BYTES: Final = 32 << 20
 LONGEST_MATCH: Final = 4096
 """Maximum characters of a line that are matched against a pattern."""
 LONGEST_CURSOR: Final = 60_000
+MAX_ATTEMPTS: Final = 10
+"""Maximum attempts searched per page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,10 +42,11 @@ class LogQuery:
     """Read the first `tail` lines instead of the last."""
     page: str = ""
     """Go on in the same direction from this `next_page` of an earlier response."""
+    all_attempts: bool = False
 
 
-def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed_ranks: set[int]) -> dict[str, Any]:
-    """Return the fields of a LogLines response, except `job`. `blamed_ranks` are those named in incidents."""
+def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed: set[tuple[int, int]]) -> dict[str, Any]:
+    """Return the fields of a LogLines response, except `job`. `blamed` has each root cause's (attempt, rank)."""
     if query.after:
         return _since(folder, query, line_filter)
     if query.page:
@@ -51,30 +54,53 @@ def query_logs(folder: RunFolder, query: LogQuery, line_filter: Filter, blamed_r
             attempt, positions = parse_cursor(query.page)
         except ValueError as error:
             raise UsageError("page= is not valid", "use `next_page` from the previous response") from error
-        return _page(folder, files.select_attempt(folder, attempt), positions, query, line_filter)
+        return _pages(folder, files.select_attempt(folder, attempt), positions, query, line_filter)
 
     attempt = files.select_attempt(folder, query.attempt)
-    ranks = files.ranks(folder, attempt)
+    attempts = (files.attempts(folder) if query.all_attempts else []) or [attempt]
+    ranks = sorted({rank for number in attempts for rank in files.ranks(folder, number)}) if line_filter.ranks else []
     missing = sorted((line_filter.ranks or frozenset()) - set(ranks))
     # A client that follows may name a rank that has not written its log yet.
     if missing and not query.follow:
-        raise NotFoundError(f"no log of rank {missing[0]} in attempt {attempt}", f"ranks with logs: {ranks or 'none'}")
+        where = "any attempt" if query.all_attempts else f"attempt {attempt}"
+        raise NotFoundError(f"no log of rank {missing[0]} in {where}", f"ranks with logs: {ranks or 'none'}")
 
     if query.from_start and not query.first_error:
-        return _page(folder, attempt, {}, query, line_filter)
+        return _pages(folder, attempts[0], {}, query, line_filter)
 
     # The lines end where the cursor begins, so that none is returned twice.
-    ends = {
-        rank: FileFollower(folder.rank_log(attempt, rank), at_end=True).place
-        for rank in line_filter.select_ranks(ranks)
-    }
+    ends = _ends(folder, attempt, line_filter)
     cursor_field = {"cursor": format_cursor(attempt, ends)} if query.follow else {}
     if not query.first_error:
-        return _page(folder, attempt, ends, query, line_filter) | cursor_field
+        return _pages(folder, attempt, ends, query, line_filter) | cursor_field
 
-    named = {(attempt, rank) for rank in blamed_ranks}
-    lines = merge.first_error(folder, [attempt], named, line_filter, min(query.tail, merge.AFTER_ERROR))
-    return {"attempt": attempt, "ranks": ranks, "lines": lines[: query.tail], **cursor_field}
+    lines = merge.first_error(folder, attempts, blamed, line_filter, min(query.tail, merge.AFTER_ERROR))
+    return {"attempt": attempt, "ranks": files.ranks(folder, attempt), "lines": lines[: query.tail], **cursor_field}
+
+
+def _ends(folder: RunFolder, attempt: int, line_filter: Filter) -> Positions:
+    ranks = line_filter.select_ranks(files.ranks(folder, attempt))
+    return {rank: FileFollower(folder.rank_log(attempt, rank), at_end=True).place for rank in ranks}
+
+
+def _pages(folder: RunFolder, attempt: int, known: Positions, query: LogQuery, line_filter: Filter) -> dict[str, Any]:
+    """Read from `known` on. With `all_attempts`, go on into the next attempts in that direction."""
+    answer = _page(folder, attempt, known, query, line_filter)
+    attempts = files.attempts(folder) if query.all_attempts else []
+    later = [number for number in attempts if number > attempt]
+    earlier = [number for number in reversed(attempts) if number < attempt]
+
+    for searched, number in enumerate(later if query.from_start else earlier, 1):
+        if "next_page" in answer:
+            break
+        start = {} if query.from_start else _ends(folder, number, line_filter)
+        lines = answer["lines"]
+        missing = query.tail - len(lines)
+        if not missing or searched == MAX_ATTEMPTS:
+            return answer | {"next_page": format_cursor(number, start), "stopped_early": missing > 0}
+        answer = _page(folder, number, start, replace(query, tail=missing), line_filter)
+        answer["lines"] = lines + answer["lines"] if query.from_start else answer["lines"] + lines
+    return answer
 
 
 def _page(folder: RunFolder, attempt: int, known: Positions, query: LogQuery, line_filter: Filter) -> dict[str, Any]:
