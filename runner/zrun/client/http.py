@@ -135,8 +135,9 @@ class Client:
             case 403:
                 return NotAllowedError(text, hint)
             case 401 | 429:  # 429 follows too many invalid tokens
+                problem = "does not accept the token" if self.token else "needs a token, and none was given"
                 return NotAllowedError(
-                    f"the coordinator at {self.address} does not accept the token",
+                    f"the coordinator at {self.address} {problem}",
                     "set ZRUN_TOKEN or ZRUN_TOKEN_FILE; `zrun token` prints a run's token",
                 )
             case 404:

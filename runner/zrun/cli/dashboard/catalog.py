@@ -155,7 +155,8 @@ def _status(target: Target) -> StatusView:
     try:
         return as_shown(target.status())
     except (ZrunError, OSError) as error:
-        return decode_status({"state": "UNKNOWN", "reason": str(error)})
+        hint = error.hint if isinstance(error, ZrunError) else ""
+        return decode_status({"state": "UNKNOWN", "reason": "; ".join(filter(None, [str(error), hint]))})
 
 
 def _summary(target: Target, started: float | None, command: str) -> dict[str, Any]:

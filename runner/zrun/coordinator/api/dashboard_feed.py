@@ -151,13 +151,16 @@ class DashboardFeed:
         latest = node_entry.job(job.id) if node_entry is not None else None
         vitals = node_entry.vitals if node_entry is not None else Vitals()
         live_node = LiveNode(connected=node_entry.connected) if node_entry is not None else None
+        member = job.state.nodes.get(name)
+        # An agent may exit with its job. That says nothing about its node, unless the job had lost that before.
+        was_lost = member is not None and (member.silent or bool(member.gone))
+        has_left = job.state.has_ended and (node_entry is None or not (node_entry.connected or was_lost))
 
         return {
             "node": name,
-            "state": node_state(job.state.nodes.get(name), live_node),
-            # A job that has ended says nothing about a node that this coordinator does not know.
-            "condition": "" if node_entry is None and job.state.has_ended else find_condition(cluster, name)[0],
-            "closed": cluster.why_node_unavailable(node_entry) if node_entry is not None else "",
+            "state": node_state(member, live_node),
+            "condition": "" if has_left else find_condition(cluster, name)[0],
+            "closed": cluster.why_node_unavailable(node_entry) if node_entry is not None and not has_left else "",
             "faults": len(conduct.strikes) if conduct is not None else 0,
             "heard_s": time_since_report_s(cluster, name),
             "host": vitals.host,

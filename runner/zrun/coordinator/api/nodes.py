@@ -90,8 +90,10 @@ def lease_router(cluster: Cluster) -> APIRouter:
 
 
 def _known_nodes(cluster: ClusterState) -> set[str]:
-    """A drained node stays known while its agent is off, even to a coordinator that has restarted."""
-    return cluster.node_table.nodes.keys() | cluster.node_registry.drained
+    """A node that is drained or has a job stays known while its agent is off, even to a restarted coordinator."""
+    unfinished = cluster.unfinished_jobs.keys()
+    with_jobs = {node for node, jobs in cluster.jobs_by_node.items() if not unfinished.isdisjoint(jobs)}
+    return cluster.node_table.nodes.keys() | cluster.node_registry.drained | with_jobs
 
 
 def _require_known(cluster: ClusterState, node: str) -> None:
