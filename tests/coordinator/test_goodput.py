@@ -4,9 +4,12 @@ import random
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 from tests.simulation.shared import SimulatedCluster, rows
 
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.core.ipc.rows import pack_rows, unpack_rows
+from zrun.decisions.events import CheckpointCommitted, RankEnded, Submitted
 from zrun.decisions.views.goodput import goodput, time_by_cause
 from zrun.decisions.views.standstill import EVERY_S, SHORTEST_S
 from zrun.spec.job import Watchdog
@@ -43,10 +46,34 @@ class Run:
             if trains and self.id in self.node.plans:
                 self.step += 10
                 self.stepped_unix = self.sim.wall
-            row = replace(unpack_rows(rows(self.step, 0))[0], progress_age_s=self.sim.wall - self.stepped_unix)
-            self.node.says[self.id] = {"rows": pack_rows([row])} if self.id in self.node.plans else {}
+            self.set_row()
             self.sim.passes(1.0)
             self.ended_unix = (self.ended_unix or self.sim.wall) if self.job.state.has_ended else None
+        return self
+
+    def set_row(self):
+        row = replace(unpack_rows(rows(self.step, 0))[0], progress_age_s=self.sim.wall - self.stepped_unix)
+        self.node.says[self.id] = {"rows": pack_rows([row])} if self.id in self.node.plans else {}
+
+    def freeze_coordinator(self, seconds, *, trains):
+        """The node's reports wait meanwhile."""
+        self.sim.now += seconds
+        self.sim.wall += seconds
+        if trains:
+            self.step += 10 * seconds
+            self.stepped_unix = self.sim.wall
+
+    def request(self, what, exit_s=0, *, wakes=False):
+        """The rank exits `exit_s` later. If it `wakes`, it takes some more steps at the end of that time."""
+        self.sim.tell(self.job, what)
+        self.node.obeys = False
+        self.passes(exit_s).passes(2 if wakes else 0, trains=True)
+        ended = Failure(0, "n1", FailureKind.ENDED_BY_US, self.sim.wall, step=self.step, phase="step")
+        self.sim.cluster.emit(self.id, RankEnded("n1", self.job.state.attempt, [ended.to_dict()]))
+        self.node.obeys = True
+        self.node.says.clear()
+        self.node.turn()
+        self.sim.commit()
         return self
 
     def restart_coordinator(self, down_s=0.0, *, is_killed=False):
@@ -104,6 +131,37 @@ def test_the_parts_are_the_wall_time_whatever_happens(tmp_path, seed):
                 trained_s = spent.get("train", 0.0)
 
 
+@pytest.mark.parametrize("seed", range(24))
+def test_no_request_changes_what_the_time_before_it_was(tmp_path, seed):
+    """The coordinator may be frozen before a request, and may see the ranks again only later, or never."""
+    chance = random.Random(seed)
+    with SimulatedCluster(tmp_path, 1) as sim:
+        run = Run(sim, is_watched=bool(seed % 2))
+        for _ in range(4):
+            before = run.passes(10, trains=True).spent()
+            stood_s = chance.choice([0, 0, 4, 8])
+            frozen_s = chance.choice([0, 28])
+            is_suspected = run.passes(stood_s).job.state.open_incident is not None  # at a request, that is a hang
+            trains = bool(frozen_s) and not is_suspected and chance.random() < 0.6
+            run.freeze_coordinator(frozen_s, trains=trains)
+            if chance.random() < 0.5:
+                sim.sweep.run()
+            hung_s = 0 if trains else stood_s + frozen_s
+            # Only time shows that a short silence was a hang, and only a report that one in a freeze was.
+            exit_s = chance.choice([6] if hung_s else [0, 2])
+            run.request(chance.choice(["restart", "stop", "stop_now"]), exit_s, wakes=chance.random() < 0.5)
+
+            changes = differences(before, run.spent())
+            assert changes.get("hang", 0.0) == pytest.approx(hung_s, abs=1.5)
+            assert changes["train"] + changes.get("again", 0.0) == pytest.approx(stood_s + frozen_s - hung_s, abs=1.5)
+            if run.job.state.has_ended:
+                ended = run.spent()
+                assert run.restart_coordinator().spent() == pytest.approx(ended, abs=0.01)
+                sim.tell(run.job, "resume")
+            run.step = 5
+            run.passes(10, trains=True)
+
+
 @pytest.fixture
 def run(tmp_path):
     with SimulatedCluster(tmp_path, 1) as sim:
@@ -121,6 +179,21 @@ def test_a_dead_agent_costs_the_same_after_each_restart_of_the_coordinator(run, 
     run.passes(30, trains=True).sim.tell(run.job, "stop")
     final = run.passes(10).job.views.verdict()["goodput"]
     assert run.restart_coordinator(3600.0, is_killed=is_killed).job.views.verdict()["goodput"] == final < 0.5
+
+
+@pytest.mark.parametrize("unsaved_s", [0, 20])
+def test_an_early_end_loses_the_unsaved_steps_except_in_an_older_run(run, unsaved_s):
+    run.sim.cluster.emit(run.id, CheckpointCommitted(1, run.step, "", "/c/step-1", 1, 0.1))
+    before = run.passes(unsaved_s, trains=True).spent()
+    spent = run.request("stop_now").spent()
+    assert spent.get("again", 0.0) == pytest.approx(unsaved_s, rel=0.15)
+    assert spent["train"] + spent.get("again", 0.0) == pytest.approx(before["train"], abs=0.01)
+
+    for index, entry in enumerate(run.sim.journal.entries):
+        if isinstance(entry.event, Submitted):
+            older = structs.replace(entry.event, counts_unsaved_steps=False)
+            run.sim.journal.entries[index] = replace(entry, event=older)
+    assert run.restart_coordinator().spent()["train"] == pytest.approx(before["train"], abs=0.01)
 
 
 def test_a_job_that_trains_on_without_its_coordinator_loses_nothing(run):

@@ -143,7 +143,7 @@ class Commands:
 def submit_job(cluster: Cluster, submitted: Submitted) -> int:
     """Journal a submission, run the scheduler and return the event number."""
     # The event records whether the job shares its nodes with others.
-    event = msgspec.structs.replace(submitted, shared=cluster.scheduler.is_multi_job)
+    event = msgspec.structs.replace(submitted, shared=cluster.scheduler.is_multi_job, counts_unsaved_steps=True)
     event_number = cluster.emit(submitted.job, event)
     cluster.schedule()
     return event_number

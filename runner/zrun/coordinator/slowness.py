@@ -48,6 +48,9 @@ def check_slowness(cluster: Cluster, job: JobRecord) -> None:
         return
 
     watch = job.watchdog_state.slowness_of(current.number)
+    # A step that ends during a stop would bring a hang into the accounts as computing. The views add it by itself.
+    if current.number in job.views.standstill_watch.latest.stalled and watch.mean_time_account is not None:
+        return
     report_findings(cluster, job, current.number, watch.look(accounts, loader, current.protection))
     if watch.last_interval_account is not None and watch.last_interval_account.total_s > 0:
         job.chart_series.add_time(now, current.number, watch.last_interval_account)

@@ -37,6 +37,8 @@ class Submitted(_Event, frozen=True, tag="Submitted"):
     """It was launched with `--fresh`, and so ignores existing checkpoints."""
     shared: bool = False
     """The cluster serves several jobs, so this one can start on another node if the first does not respond."""
+    counts_unsaved_steps: bool = False
+    """The goodput takes steps that are unsaved at an early end for lost. Older runs keep the figure that they had."""
 
 
 class NodeHeard(_Event, frozen=True, tag="NodeHeard"):

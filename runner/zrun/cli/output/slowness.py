@@ -31,6 +31,8 @@ def format_time(time: TimeStatus) -> str:
         for name, label in LABELS.items()
         if (share := shares[name]) is not None and (share >= _MIN_SHOWN or name == "data")
     ]
+    if (hung := time.get("hang", 0.0)) >= _MIN_SHOWN:
+        parts.insert(0, f"{hung:.0%} hung or stalled")
     unseen = [LABELS[name] for name in LABELS if shares[name] is None]
     return f"time: {', '.join(parts)}" + (f" (which includes any {' or '.join(unseen)})" if unseen else "")
 

@@ -149,7 +149,7 @@ def dashboard_data_router(cluster: Cluster, changes: ChangeFeed) -> APIRouter:
     @router.get("/api/jobs/{job}/series")
     async def series(record: JobRecord = requested_job) -> TimeSeries:
         """Return the data of the charts, in columns of equal length. Times are machine time."""
-        return cast("TimeSeries", {"job": record.id, **record.chart_series.to_dict()})
+        return cast("TimeSeries", {"job": record.id, **record.chart_series.to_dict(), "hangs": record.views.hangs()})
 
     add_step_values(router, requested_job)
 

@@ -264,7 +264,8 @@ class TimeSeries(TypedDict):
 
     A metric's column holds means. `NAME:min`, `NAME:max` and `NAME:non_finite` exist where they add to that. `omitted`
     is true if there are more metrics than columns. `time` has spans, from `from_s` to `to_s`, with an average rank's
-    seconds in each part of its time account. Its `unseen` lists the parts that are not measured.
+    seconds in each part of its time account. Its `unseen` lists the parts that are not measured. `hangs` has the
+    start and the end of each time without progress that follows an attempt's spans.
     """
 
     job: str
@@ -275,6 +276,7 @@ class TimeSeries(TypedDict):
     columns: dict[str, list[float | None]]
     usage: dict[str, list[float | None]]
     time: NotRequired[dict[str, Any]]
+    hangs: NotRequired[list[tuple[float, float]]]
     loss: LastLossStatus | None
     omitted: bool
 

@@ -172,6 +172,10 @@ class Series:
         self._time.add(now, attempt, spent)
         self._note_change()
 
+    def measured_until(self) -> dict[int, float]:
+        """Return when each attempt's last span in the chart of the time ends."""
+        return self._time.ends()
+
     def is_usage_due(self, now: float) -> bool:
         return now >= self._usage_sampled_at + FIRST_EVERY_S
 
@@ -292,7 +296,10 @@ def _encode_progress(by_attempt: ProgressByAttempt) -> dict[str, Any]:
 
 
 def _decode_progress(stored: dict[str, Any]) -> ProgressByAttempt:
-    return {int(attempt): LastProgress(int(last["step"]), float(last["running_s"])) for attempt, last in stored.items()}
+    return {
+        int(attempt): LastProgress(int(last["step"]), float(last["running_s"]), bool(last.get("is_assumed")))
+        for attempt, last in stored.items()
+    }
 
 
 def read_loss(folder: RunFolder) -> LastLossStatus | None:

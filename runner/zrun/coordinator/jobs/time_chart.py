@@ -60,6 +60,9 @@ class TimeChart:
             last.to_s = span.to_s
             last.seconds = [own + more for own, more in zip(last.seconds, span.seconds, strict=True)]
 
+    def ends(self) -> dict[int, float]:
+        return {span.attempt: span.to_s for span in self._spans}
+
     def to_dict(self) -> dict[str, Any]:
         spans = self._spans
         return {

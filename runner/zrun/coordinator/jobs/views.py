@@ -19,7 +19,7 @@ from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.ipc.first_steps import merge_measurements
 from zrun.decisions.hang.timeouts import Limit
 from zrun.decisions.job.state import Job
-from zrun.decisions.views.attempt_time import Pauses
+from zrun.decisions.views.attempt_time import Pauses, hung_by_attempt
 from zrun.decisions.views.cache import ViewCache
 from zrun.decisions.views.nodes import LiveNode
 from zrun.decisions.views.ranks import NodeRows, motion
@@ -37,6 +37,7 @@ from zrun.decisions.views.schema import (
 from zrun.decisions.views.stall import stall_view
 from zrun.decisions.views.standstill import StandstillWatch
 from zrun.decisions.views.status import current_speed, incident_view, job_summary, job_view, overdue_view, verdict_view
+from zrun.decisions.views.time import time_view
 from zrun.spec.job import JobSpec, Watchdog, spec_to_dict
 
 _Verdict = TypeVar("_Verdict", bound=JobVerdict)
@@ -217,6 +218,20 @@ class JobViews:
             return round(job.running_s(job.latest_attempt, now) - last_progress.running_s, 1)
         return seconds
 
+    def hangs(self) -> list[tuple[float, float]]:
+        """Return when each hang has begun and ended. It follows its attempt's last span in the chart of the time."""
+        hung = self._hung_s()
+        spans = []
+        for number, from_s in self.chart_series.measured_until().items():
+            if hung.get(number) and (attempt := self._job.find_attempt(number)) is not None:
+                # In the series of releases up to 0.11.0, the last span may include the hang.
+                to_s = min(from_s + hung[number], attempt.ended_at or math.inf)
+                spans.append((round(from_s, 3), round(max(from_s, to_s), 3)))
+        return spans
+
+    def _hung_s(self, only: int | None = None) -> dict[int, float]:
+        return hung_by_attempt(self._job, self._clock.now(), self.standstill_watch.latest, only)
+
     def _limits(self) -> list[Limit]:
         return self._watch.limits(self._job.spec.watchdog if self._job.spec else Watchdog())
 
@@ -245,6 +260,10 @@ class JobViews:
         """Add the measurements and the loss. If no node remembers a finished job's ranks, use the stored ones."""
         view["measured"] = self._first_step_measurements()
         view["loss"] = self.chart_series.loss
+        attempt = self._job.attempt
+        if view["time"] and (hung_s := self._hung_s(only=attempt).get(attempt)):
+            # Unlike the ranks' latest accounts, this one dates from before the standstill.
+            view["time"] = time_view(self._watch.mean_account(attempt), hung_s) or view["time"]
         if self._stored_verdict and self._job.has_ended and not any(node["ranks"] for node in view["nodes"]):
             return cast("_Verdict", {**view, **self._stored_verdict})
         return view

@@ -286,6 +286,7 @@ def _handle_submitted(context: EventContext, event: Submitted) -> None:
     job.run_dir = event.run_dir
     job.fresh = event.fresh
     job.shared = event.shared
+    job.counts_unsaved_steps = event.counts_unsaved_steps
     job.resume = job.spec.checkpoint.resume
     job.submitted_at = job.stage_since = context.now
     job.reason = "submitted"

@@ -669,6 +669,8 @@ class Job:
     """It was launched with `--fresh`, and ignores existing checkpoints until it has committed its own."""
     shared: bool = False
     """The cluster serves several jobs."""
+    counts_unsaved_steps: bool = False
+    """See `Submitted`. Only views use it."""
     resume: str = "auto"
     """Where the next attempt resumes from. Reset to `auto` once this launch commits a checkpoint."""
     launched_after: int = 0

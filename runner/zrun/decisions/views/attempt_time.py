@@ -56,7 +56,10 @@ def hung_by_attempt(job: Job, end: float, standstill: Standstill, only: int | No
             continue
         attempt = job.find_attempt(number)
         # An attempt that has finished was only quiet at its end.
-        if attempt is not None and has_steps(attempt) and attempt.outcome != "finished":
+        if attempt is None or not has_steps(attempt) or attempt.outcome == "finished":
+            continue
+        # The ranks may have ended before the coordinator could look at them again.
+        if not progress.is_assumed or attempt.highest_completed_step <= progress.step:
             stalls.append((number, progress.running_s))
 
     hung: dict[int, float] = {}

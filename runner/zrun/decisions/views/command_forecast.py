@@ -92,6 +92,8 @@ def forecast_stop(status: JobStatus, *, now: bool = False) -> Forecast:
     if saving is Saving.IF_RANKS_GO_ON:
         text = f"{_standstill(status)} Unless it goes on, its ranks are killed by the end of stop_grace."
         return _forecast(saving, text, fallback)
+    if status["state"] == JobState.STOPPING:  # the earlier request may have killed the ranks
+        return _forecast(saving, "The job is already stopping. Another request makes no further save.", fallback)
     if saving is Saving.YES:
         then = "It can be resumed from there." if _loads_new_save(status) else _resume(status, "A later launch would")
         return _forecast(saving, "All ranks save at the next common step, then the job ends.", then)
@@ -116,6 +118,9 @@ def _standstill(status: JobStatus) -> str:
     if status["state"] == JobState.SUSPENDED:
         return "The job is suspended."
     hangs = status["stall"] is not None and status["stall"]["restart_skips_save"]
+    # Once a stop or a restart has begun, the status has no `stall`, but its suspicion stays open.
+    if status["state"] in {JobState.STOPPING, JobState.RECOVERING} and status["no_progress_s"]:
+        hangs = any(incident["open"] and incident["suspicion"] for incident in status["incidents"])
     return "The job appears to hang." if hangs else ""
 
 

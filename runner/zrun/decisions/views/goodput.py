@@ -1,7 +1,8 @@
 """Computes a job's goodput and breaks its time down by cause.
 
 Goodput is the share of the wall time since submission that went into steps that were not lost. The job records its
-time in each stage. Hangs, saves and steps that a restart had to repeat are then subtracted from the time in RUNNING.
+time in each stage. Hangs, saves and lost steps are then subtracted from the time in RUNNING. A step is lost if a
+restart had to repeat it, or if the job has ended early without saving it.
 
 For example, an attempt starts for 20 s, and runs 100 steps in 100 s. It fails, and 10 s later the next one continues
 from step 80, for 70 s. Of these 200 s, 80 + 70 were productive, so the goodput is 0.75.
@@ -10,6 +11,8 @@ from step 80, for 70 s. Of these 200 s, 80 + 70 were productive, so the goodput 
 import math
 from typing import Final
 
+from zrun.core.resume_point import Obstacle
+from zrun.decisions.job.recovery.resume_point import find_resume_point
 from zrun.decisions.job.recovery.saved_work import has_lost_work
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.transitions import Stage
@@ -44,7 +47,7 @@ def goodput(job: Job, now: float, pauses: Pauses = NO_PAUSES) -> float | None:
 def time_by_cause(job: Job, now: float, pauses: Pauses = NO_PAUSES) -> dict[str, float]:
     """Split all seconds since submission by cause.
 
-    The causes are queue, setup, start, train, again (repeated steps), save, hang (from the last progress until the hang
+    The causes are queue, setup, start, train, again (lost steps), save, hang (from the last progress until the hang
     was acted on), unseen (running without a step that zrun saw), suspended, down, stop and over.
     `goodput` is the share of train.
     """
@@ -56,7 +59,7 @@ def _split_time(job: Job, end: float, pauses: Pauses) -> dict[str, float]:
     spent = _in_stages(job, end)
     hung = hung_by_attempt(job, end, pauses.standstill)
     # So far, "train" is all the time in RUNNING. Each attempt gives up parts of its own time, and never more than that.
-    kept_step = math.inf
+    kept_step = _saved_step(job)
     for attempt in reversed(job.attempts):
         left_s = job.running_s(attempt, end)
         for cause, seconds in (
@@ -83,6 +86,14 @@ def _in_stages(job: Job, end: float) -> dict[str, float]:
     return spent
 
 
+def _saved_step(job: Job) -> float:
+    """Return the last step that a job which has ended early has kept. Return inf for any other, or if it is unknown."""
+    has_ended_early = job.has_ended and job.stage is not Stage.SUCCEEDED
+    point = find_resume_point(job) if has_ended_early and job.counts_unsaved_steps else None
+    # With any other obstacle, the script may have a save that zrun does not know, or cannot judge.
+    return point.step if point is not None and point.obstacle in {None, Obstacle.NOT_SAVED_YET} else math.inf
+
+
 def _starting_step(job: Job, attempt: AttemptRecord) -> float:
     """Return the step from which the attempt has continued, or inf if that is unknown."""
     if attempt.started_over or (has_steps(attempt) and has_lost_work(job, attempt)):
@@ -91,16 +102,17 @@ def _starting_step(job: Job, attempt: AttemptRecord) -> float:
 
 
 def _lost_s(job: Job, attempt: AttemptRecord, kept_step: float, trained_s: float) -> float:
-    """Return the time of an attempt's steps after `kept_step`, the lowest from which a later attempt has continued."""
-    if attempt is job.latest_attempt:
+    """Return the time of an attempt's steps after `kept_step`, the lowest from which the job goes on later."""
+    if attempt is job.latest_attempt and kept_step == math.inf:
         return 0.0
     before_first_step = (attempt.first_step or 1) - 1
     if kept_step <= before_first_step:
         return trained_s
 
     # Steps are also lost without an incident, as by a stop without a save, or by a resume from an older step.
-    steps = attempt.completed - before_first_step
-    lost_s = trained_s * max(0.0, attempt.completed - kept_step) / steps if steps > 0 else 0.0
+    completed = attempt.highest_completed_step if job.counts_unsaved_steps else attempt.completed
+    steps = completed - before_first_step
+    lost_s = trained_s * max(0.0, completed - kept_step) / steps if steps > 0 else 0.0
     if not attempt.incident:
         return lost_s
     # The incident's figure is a little higher, unless a still later attempt has gone further back.

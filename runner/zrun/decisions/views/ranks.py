@@ -111,6 +111,7 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
     step_times: list[float] = []
     times_since_progress: list[float] = []
     idle = True
+    report_age_s = 0.0
     for block in blocks:
         for row in _MOTION.iter_unpack(join_rows([block])):
             step, collective_count, progress_age_s, step_s, collective_age_s, cpu, phase, flags = row
@@ -119,6 +120,7 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
             if flags & _UNSEEN:
                 return None
 
+            report_age_s = max(report_age_s, block.report_age_s)
             steps.append(step)
             step_times.append(step_s)
 
@@ -135,7 +137,11 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
     if not steps:
         return None
     return Motion(
-        step=max(steps), step_s=max(_finite(step_times)), since_progress_s=min(_finite(times_since_progress)), idle=idle
+        step=max(steps),
+        step_s=max(_finite(step_times)),
+        since_progress_s=min(_finite(times_since_progress)),
+        idle=idle,
+        report_age_s=report_age_s,
     )
 
 

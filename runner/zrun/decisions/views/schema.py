@@ -29,7 +29,7 @@ class TimeStatus(TypedDict):
     """The shares of the `seconds` since an attempt's first completed step. They add up to 1.
 
     `data` and `ranks` are waits. They are null if they cannot be seen, and then hide in `rest`. `unknown` is time in
-    reads during which an accelerator may have been busy.
+    reads during which an accelerator may have been busy. A job has `hang` while it stands still, or if it has ended so.
     """
 
     seconds: float
@@ -40,6 +40,7 @@ class TimeStatus(TypedDict):
     zrun: float
     unknown: float
     rest: float
+    hang: NotRequired[float]
 
 
 class RankStatus(TypedDict):

@@ -5,11 +5,11 @@ This decides nothing, and does not depend on the hang detector, which may be off
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
-from zrun.decisions.job.state import LARGE_NODES, Job
-from zrun.decisions.transitions import Stage
+from zrun.decisions.job.state import LARGE_NODES, AttemptRecord, Job
+from zrun.decisions.transitions import LEAVING, Stage
 
 EVERY_S: Final = 1.0
 """The interval at which the ranks' motion is sampled."""
@@ -21,6 +21,8 @@ USUAL_STEPS: Final = 3.0
 """A silence must also last as long as this many usual steps."""
 BEFORE_STEPS_S: Final = 60.0
 """The limit until a step has been timed. Loading a model shows no progress, so the ranks must also be idle."""
+UNHEARD_S: Final = 3.0
+"""A standstill is only assumed if the ranks' reports are this much older than the attempt's latest time in RUNNING."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +37,8 @@ class Motion:
     """The time since any rank began a step or a phase, read a batch or completed a collective."""
     idle: bool
     """No rank computes, uses files or prints."""
+    report_age_s: float
+    """The age of the oldest report. `since_progress_s` includes the reports' ages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +47,8 @@ class LastProgress:
 
     step: int
     running_s: float
+    is_assumed: bool = False
+    """No report shows that the ranks have stood still since, as after the coordinator was frozen or restarted."""
 
 
 ProgressByAttempt = Mapping[int, LastProgress]
@@ -73,7 +79,7 @@ class StandstillWatch:
     """The coordinator passes `look` the ranks' motion whenever that is due, and all views of the job read `latest`.
 
     A standstill is dated back to the last progress, and is forgotten at the next one: a pause counts as a slow step.
-    One that lasts until its attempt ends stays in `stalled`, or the goodput would jump up at that end. Nothing is
+    One that lasts until the job leaves RUNNING stays in `stalled`, or the goodput would jump up at a stop. Nothing is
     journaled: the coordinator stores `stalled` and `running`, and its successor passes them to `restore`.
     """
 
@@ -88,13 +94,19 @@ class StandstillWatch:
         self._attempt_and_step = (0, 0)
         """The latest that were seen. That step began at `_stepped_at`."""
         self._stepped_at = 0.0
+        self._heard_at = -math.inf
+        """The time of the oldest report at the previous look."""
+        self._left_at: float | None = None
+        """When the job has left RUNNING, or None while it is there."""
 
     def restore(self, job: Job, now: float, stalled: ProgressByAttempt, running: ProgressByAttempt) -> None:
         """Continue from an earlier coordinator. Until the ranks report, nothing shows that they have trained since."""
         attempt = job.latest_attempt
         if job.stage is Stage.RUNNING and attempt is not None and attempt.number not in stalled:
             journaled = LastProgress(attempt.completed, job.running_s(attempt, now))
-            stalled = {**stalled, attempt.number: running.get(attempt.number, journaled)}
+            last = running.get(attempt.number, journaled)
+            step = max(last.step, attempt.highest_completed_step)  # the journal may be newer than `running`
+            stalled = {**stalled, attempt.number: LastProgress(step, last.running_s, is_assumed=True)}
         self._is_assumed = job.stage is Stage.RUNNING
         self.latest = Standstill(stalled=stalled)
 
@@ -110,6 +122,12 @@ class StandstillWatch:
         stalled = dict(previous.stalled)
         is_running = job.stage is Stage.RUNNING
         self.running = {}
+        if is_running:
+            self._left_at = None
+        elif self._left_at is None:
+            self._left_at = job.stage_since
+            if job.attempt in stalled and self._left_at - self._heard_at >= UNHEARD_S:
+                stalled[job.attempt] = replace(stalled[job.attempt], is_assumed=True)
         if motion is None or job.latest_attempt is None:
             if self._is_assumed and is_running and has_rows:  # the ranks are there, but their progress is unknown
                 self._is_assumed = False
@@ -132,23 +150,44 @@ class StandstillWatch:
         # Until a step has been timed, nobody knows when the next is due.
         is_step_overdue = bool(motion.step_s) and now - self._stepped_at >= limit_s
 
+        self._heard_at = now - motion.report_age_s
         known = stalled.pop(job.attempt, None)
-        if known is not None and _lasts(known, motion, is_quiet=no_progress_since is not None, is_running=is_running):
-            stalled[job.attempt] = known
-        elif is_running:
-            # Only the part of a standstill since the job entered RUNNING counts.
-            quiet_s = min(motion.since_progress_s, job.current_stage_s(now))
-            self.running = {job.attempt: LastProgress(motion.step, job.running_s(job.latest_attempt, now) - quiet_s)}
-            if no_progress_since is not None:
-                stalled |= self.running
+        is_quiet = no_progress_since is not None
+        if self._left_at is None:
+            last = self._look_while_running(job, job.latest_attempt, now, motion, known if is_quiet else None)
+            stalled |= {job.attempt: last} if is_quiet else {}
+        elif found := _standstill_at_end(job, now - self._left_at, motion, known, limit_s):
+            stalled[job.attempt] = found
         self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, stalled)
 
+    def _look_while_running(
+        self, job: Job, attempt: AttemptRecord, now: float, motion: Motion, known: LastProgress | None
+    ) -> LastProgress:
+        """Return the attempt's last progress. `known` is that of a standstill, if the ranks are still quiet."""
+        is_assumed = motion.report_age_s >= UNHEARD_S
+        if known is not None and motion.step <= known.step:
+            return replace(known, is_assumed=is_assumed)
+        # Only the part of a standstill since the job entered RUNNING counts.
+        quiet_s = min(motion.since_progress_s, job.current_stage_s(now))
+        last = LastProgress(motion.step, job.running_s(attempt, now) - quiet_s, is_assumed)
+        self.running = {job.attempt: last}
+        return last
 
-def _lasts(known: LastProgress, motion: Motion, *, is_quiet: bool, is_running: bool) -> bool:
-    """Return whether the standstill since `known` goes on."""
-    if is_running:
-        return is_quiet and motion.step <= known.step
-    return is_quiet or motion.step <= known.step  # ending ranks also move, so only a new step shows a recovery
+
+def _standstill_at_end(
+    job: Job, left_s: float, motion: Motion, known: LastProgress | None, limit_s: float
+) -> LastProgress | None:
+    """Return the last progress if the attempt stood still when the job left RUNNING, which was `left_s` ago."""
+    is_assumed = motion.report_age_s - left_s >= UNHEARD_S
+    if known is not None and (not known.is_assumed or motion.step <= known.step):
+        return replace(known, is_assumed=known.is_assumed and is_assumed)
+
+    # A stop may have come before the standstill was noticed, if that had already lasted for more than a usual step.
+    quiet_s = motion.since_progress_s - left_s
+    has_stalled = motion.since_progress_s >= limit_s and quiet_s > limit_s / USUAL_STEPS
+    if job.stage not in LEAVING or job.latest_attempt is None or not has_stalled:
+        return None
+    return LastProgress(motion.step, job.latest_attempt.running_s - quiet_s, is_assumed)
 
 
 def _limit_s(motion: Motion, steps_per_s: float | None) -> float:
