@@ -284,6 +284,10 @@ def killed(rank: int, node: str, step: int) -> Failure:
     )
 
 
+def ended_by_zrun(rank: int, node: str, step: int) -> Failure:
+    return replace(killed(rank, node, step), kind=FailureKind.ENDED_BY_US)
+
+
 def raised(rank: int, node: str, step: int) -> Failure:
     return Failure(
         rank,

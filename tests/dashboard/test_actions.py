@@ -1,6 +1,7 @@
 """Save, Restart and Stop in a real browser: what each promises, and what it reports."""
 
 import re
+import signal
 from contextlib import closing
 from datetime import UTC, datetime
 
@@ -10,8 +11,10 @@ from playwright.sync_api import expect
 from tests.coordinator.conftest import eventually
 from tests.dashboard import stage
 
+from zrun.cli.output.slowness import format_time
 from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
 from zrun.core.ipc.rows import RowFlag
+from zrun.core.ipc.time_account import SEES_READS, Part
 from zrun.spec.job import Watchdog
 from zrun.wire.order import End
 from zrun.wire.report import Protection
@@ -171,6 +174,90 @@ def test_a_restart_ends_a_hang_in_which_a_save_is_lost(show, open_page, monkeypa
     assert min(spent.values()) >= 0
     page.locator(".attempts").get_by_role("link", name="incident").click()
     expect(page.get_by_role("region", name="Cost")).to_be_visible()
+
+
+@pytest.mark.parametrize("action", ["Stop", "Restart"])
+def test_a_request_that_is_cancelled_while_the_coordinator_is_silent_is_never_sent(show, open_page, action):
+    page = open_page(show.begin(), f"#/{show.job}")
+    held, posts = [], []
+    page.on("request", lambda request: posts.append(request.url) if request.method == "POST" else None)
+    dialog = ask(page, action)
+    expect(dialog).to_contain_text("All ranks save")
+    page.route("**/forecast", lambda route: held.append(route))  # noqa: PLW0108 - Playwright inspects the handler
+    dialog.locator("button.go").click()
+    expect(dialog.locator("button.go")).to_have_text("Checking…")
+    dialog.get_by_role("button", name="Cancel").click()
+    eventually(lambda: page.evaluate("true") and held)
+    with page.expect_event("requestfinished", lambda request: request == held[-1].request):
+        for route in held:
+            route.continue_()
+    page.unroute("**/forecast")
+
+    expect(ask(page, "Save now").get_by_role("button", name="Cancel")).to_be_focused()
+    expect(confirm(page)).to_contain_text(re.compile("waiting for the save|saved step"))
+    assert [url.rpartition("/")[2] for url in posts] == ["save"]
+
+
+def test_a_request_to_a_frozen_coordinator_is_shown_as_sent(show, open_page):
+    page = open_page(show.begin(), f"#/{show.job}")
+    expect(page.locator(".rank-table")).to_contain_text("ago")
+    expect(ask(page, "Stop")).to_contain_text("All ranks save")
+    show.served.process.send_signal(signal.SIGSTOP)
+    result = confirm(page)
+    expect(result).to_contain_text("Stop: sent, and not answered yet. It cannot be taken back")
+    expect(page.locator(".ranks")).to_contain_text("What they do now is unknown.")
+    expect(page.locator(".ranks .legend")).to_have_text(re.compile(r"^2 \w+ at \d\d:\d\d:\d\d$"))
+    expect(page.locator(".rank-table")).not_to_contain_text("ago")
+    show.served.process.send_signal(signal.SIGCONT)
+    expect(result).to_contain_text("the job ended STOPPED")
+
+
+def test_a_stop_in_a_hang_promises_no_save_and_draws_no_computing(show, open_page, monkeypatch):
+    obey_only_a_kill(monkeypatch)
+    watchdog = Watchdog(step_s=5.0, patience_s=3600.0)
+    spec = structs.replace(stage.spec_of(ranks=2), watchdog=watchdog, stop_grace_s=3600.0)
+    monkeypatch.setattr(stage, "spec_of", lambda **_: spec)
+    page = open_page(show.begin(), f"#/{show.job}")
+    act = show.nodes[0].acts[show.job]
+    act.sees, act.shares = SEES_READS, {Part.DATA: 0.01}
+    chart = page.get_by_role("figure", name="Where the time goes")
+    expect(chart).to_contain_text("computing and the rest 99 %")
+    step = act.frozen = act.step(show.nodes[0])
+    act.odd = {
+        0: {**STILL, "flags": STALLED | RowFlag.IN_COLLECTIVE, "coll_op": "all_reduce", "collectives_entered": 219},
+        1: {**STILL, "flags": STALLED, "coll_op": "all_reduce", "collectives_entered": 218},
+    }
+    expect(page.locator(".cause")).to_contain_text("Suspected; no action taken yet")
+    expect(page.locator(".steps")).to_contain_text("no progress for")
+    expect(ask(page, "Stop")).to_contain_text("The job appears to hang.")
+    confirm(page)
+    expect(page.locator(".head .state")).to_have_text("STOPPING")
+    dialog = ask(page, "Stop")
+    expect(dialog).to_contain_text("The job appears to hang. Unless it goes on, its ranks are killed")
+
+    # The step ends after all, and the ranks' accounts take it for a long computation.
+    act.frozen, act.odd = step + 90_000, {}
+    expect(dialog).to_contain_text("The job is already stopping. Another request makes no further save.")
+    dialog.get_by_label("Immediately").check()
+    expect(confirm(page)).to_contain_text("the job ended STOPPED")
+    expect(page.locator(".goodput")).to_contain_text("hung or stalled")
+    expect(chart).to_contain_text(re.compile(r"hung or stalled [1-9]\d %"))
+    time = show.served.get(f"/api/jobs/{show.job}")["time"]
+    assert time["hang"] * time["seconds"] == pytest.approx(show.now()["spent"]["hang"], rel=0.01)
+    assert re.match(r"time: [1-9]\d% hung or stalled, ", format_time(time))
+
+
+def test_steps_that_an_immediate_stop_discards_are_lost(show, open_page, monkeypatch):
+    monkeypatch.setattr(stage, "SAVE_STEPS", 30_000)
+    page = open_page(show.begin(), f"#/{show.job}")
+    hold_at_step(show, 59_000)
+    eventually(lambda: show.now()["spent"].get("train", 0) > 2, "some training")
+    ask(page, "Stop").get_by_label("Immediately").check()
+    show.nodes[0].acts[show.job].failures = [stage.ended_by_zrun(rank, "n0", 59_000) for rank in (0, 1)]
+    expect(confirm(page)).to_contain_text("the job ended STOPPED")
+    expect(page.locator(".goodput")).to_contain_text("steps lost or repeated")
+    spent = show.now()["spent"]
+    assert spent["again"] / spent["train"] == pytest.approx(29 / 30, rel=0.05)
 
 
 def test_a_viewer_gets_no_buttons(show, browser):

@@ -5,6 +5,7 @@ import signal
 
 import pytest
 from playwright.sync_api import expect
+from tests.coordinator.conftest import eventually
 from tests.dashboard.stage import ActedNode, Show, spec_of, submit
 
 from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
@@ -78,6 +79,55 @@ def test_a_lost_node_has_the_same_word_on_both_pages(own_show, open_page):
     expect(row(page, "n1")).to_contain_text("its connection ended")
     expect(state(page, "n1")).to_have_text("unreachable")
     expect(state(page, "n0")).to_have_text("ok")
+
+
+def test_a_dead_node_outlasts_the_coordinators_restart_and_can_be_drained(own_show, open_page):
+    show = own_show
+    page = open_page(show, NODES)
+    expect(state(page, "n1")).to_have_text("ok")
+    port = show.served.port
+    show.served.kill()
+    show.nodes[1].stop()
+    page.get_by_role("button", name="Drain n0", exact=True).click()
+    expect(page.get_by_role("alert")).to_contain_text("n0: The coordinator is not responding.")
+
+    show.served.start(port)
+    expect(row(page, "n1")).to_contain_text("no report since the coordinator started")
+    expect(page.get_by_role("alert")).to_have_count(0)
+    page.get_by_role("button", name="Drain n1", exact=True).click()
+    expect(row(page, "n1")).to_contain_text("it is also drained")
+
+
+def test_a_double_click_drains_once_and_the_keyboard_keeps_its_focus(own_show, open_page):
+    page = open_page(own_show, NODES)
+    posts = []
+    page.on("request", lambda request: posts.append(request.post_data_json) if request.method == "POST" else None)
+    page.get_by_role("button", name="Drain n1", exact=True).click()
+    undo = page.get_by_role("button", name="Undo drain n1")
+    expect(undo).to_have_text("Undo drain")
+    undo.dispatch_event("click", {"detail": 2})  # the second click, after the first has had its answer
+    page.get_by_role("button", name="Drain n0", exact=True).press("Enter")
+    expect(state(page, "n0")).to_have_text("draining")
+    expect(page.get_by_role("button", name="Undo drain n0")).to_be_focused()
+    assert posts == [{"undo": False}] * 2
+
+
+def test_a_node_whose_agent_has_left_after_the_job_is_not_called_unreachable(own_show, open_page):
+    show = own_show
+    page = open_page(show, f"#/{show.job}/nodes")
+    show.served.post(f"/api/jobs/{show.job}/stop", {"now": True})
+    eventually(lambda: show.now()["state"] == "STOPPED")
+    expect(state(page, "n1")).to_have_text("ok")
+    show.nodes[1].stop()
+    expect(state(page, "n1")).to_have_count(0)
+    expect(row(page, "n1")).to_be_visible()
+
+
+def test_without_nodes_the_command_names_this_coordinator(show, open_page):
+    page = open_page(show, "#/")
+    page.route("**/api/nodes", lambda route: route.fulfill(json={"nodes": [], "may_drain": True}))
+    page.get_by_role("link", name="Nodes").click()
+    expect(page.locator("main pre")).to_have_text(f"zrun token --join --coordinator {show.served.address}")
 
 
 def test_the_page_gives_its_age_while_the_coordinator_is_frozen(own_show, open_page):

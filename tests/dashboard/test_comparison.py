@@ -158,3 +158,51 @@ def test_the_menu_reaches_a_run_behind_200_newer_ones(runs, open_page):
     page.reload()
     expect(menu).to_have_value(LONG)
     expect(page.locator(".u-legend")).to_contain_text(LONG)
+
+
+def watch_charts(page):
+    """Make the newest chart `window.chart`."""
+    page.wait_for_load_state()
+    page.evaluate(
+        "() => { uPlot = new Proxy(uPlot, { construct: (Chart, given) => (window.chart = new Chart(...given)) }); }"
+    )
+
+
+def test_the_y_axis_follows_each_zoom_at_once(runs, open_page):
+    page = open_page(runs, f"#/{SHORT}/settings")
+    watch_charts(page)
+    page.goto(f"{runs.served.address}/#/{SHORT}/charts?metric=accuracy")
+    scales = "() => [chart.scales.x.min, chart.scales.y.min]"
+    expect(page.locator(".caption")).to_contain_text("Steps 1 to 40.")
+    # The axes are read after each frame in which x has changed, so that no later update can repair them.
+    page.evaluate(f"() => {{ window.seen = []; chart.hooks.draw.push(() => seen.push(({scales})())); }}")
+    for button, first in (("Zoom in", 21), ("Reset zoom", 1)):
+        page.evaluate("seen.length = 0")
+        page.get_by_role("button", name=button).click()
+        eventually(lambda first=first: first in [x for x, _ in page.evaluate("seen")])
+        lowest = next(y for x, y in page.evaluate("seen") if x == first)
+        assert first / 8 - 0.7 < lowest <= first / 8
+
+
+def test_a_comparison_by_time_has_no_line_through_a_downtime(runs, open_page):
+    def serve(job, times, attempts):
+        columns = {"at_s": times, "attempt": attempts, "step": list(range(1, len(times) + 1))}
+        series = {"job": job, "every_s": 1, "usage": {}, "columns": columns | {"loss": [1.0] * len(times)}}
+        page.route(f"**/{job}/series", lambda route: route.fulfill(json=series))
+
+    page = open_page(runs, "#/")
+    watch_charts(page)
+    serve(SHORT, [0, 1, 8, 9], [1, 1, 2, 2])
+    serve(LONG, list(range(10)), [1] * 10)
+    page.goto(f"{runs.served.address}/#/{SHORT}/charts?compare={LONG}&x=time")
+    expect(page.locator(".u-label")).to_have_count(3)
+    # uPlot draws through a value that is undefined, and leaves a gap for null.
+    gaps = page.evaluate("chart.data[0].filter((x, i) => chart.data[1][i] === null)")
+    assert gaps == [2, 3, 4, 4.5, 5, 6, 7]
+
+
+def test_a_deleted_run_is_reported_in_two_sentences(runs, open_page):
+    page = open_page(runs, f"#/{SHORT}/charts?compare=deleted-000009")
+    expect(page.get_by_role("alert")).to_have_text(
+        "No job 'deleted-000009' on this coordinator. zrun ls lists all jobs."
+    )

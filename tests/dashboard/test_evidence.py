@@ -1,10 +1,14 @@
 """An incident's evidence is headed with the ranks that it comes from, in a real browser."""
 
+import re
+import time
+from contextlib import closing
 from dataclasses import replace
 
 from playwright.sync_api import expect
 from tests.dashboard import stage
 
+from zrun.core.diagnosis.failure import Failure, FailureKind
 from zrun.wire.report import Doing
 
 expect.set_options(timeout=60_000)
@@ -32,3 +36,23 @@ def test_each_rank_has_its_own_last_lines_and_the_incident_links_to_the_log(show
 
     page.get_by_role("link", name="log of rank").click()
     expect(page.locator(".lines .msg")).to_have_text(["rank 0 in attempt 1", "rank 1 in attempt 1"])
+
+
+def test_an_incident_has_the_output_of_failed_setup_commands(tmp_path, open_page):
+    with closing(stage.Show(tmp_path, sizes=(2,))) as show:
+        (node,) = show.begin().nodes
+        failure = Failure(-1, "n0", FailureKind.SETUP, time.time(), message="the setup commands failed: code 3")
+        node.acts[show.job].fail(node, replace(failure, exit_code=3, last_lines=["<b>no such bucket</b>"]))
+        page = open_page(show, f"#/{show.job}/incidents/1")
+        output = page.locator("section", has=page.get_by_role("heading", name="Last output"))
+        expect(output.locator("h3")).to_have_text("n0 · the setup commands failed: code 3")
+        expect(output.locator("pre")).to_have_text("<b>no such bucket</b>")
+        page.close()
+
+
+def test_stacks_begin_with_the_main_thread(show, open_page):
+    page = open_page(show, f"#/{show.job}/stacks")
+    page.get_by_role("button", name="Capture stacks").click()
+    expect(page.locator(".groups pre").first).to_have_text(
+        re.compile(r'^Thread \S+ "MainThread".*"storage"', re.DOTALL)
+    )

@@ -5,9 +5,12 @@ import signal
 from contextlib import closing
 
 import pytest
+from msgspec import structs
 from playwright.sync_api import expect
-from tests.coordinator.conftest import eventually
+from tests.coordinator.conftest import SHORT_LEASE, eventually
 from tests.dashboard.stage import Show, raised, spec_of, submit, write_log
+
+from zrun.spec.job import Restart
 
 JOB = "gpt2-7f3a91"
 expect.set_options(timeout=60_000)
@@ -218,3 +221,36 @@ def test_a_job_whose_agent_is_dead_is_unknown_and_its_counter_runs_on(show, open
     listing.get_by_label("Filter jobs").fill("unknown contact")
     expect(listing.locator(".jobs header .dim")).to_have_text("1 job")
     assert show.served.get("/api/jobs?q=unknown+contact")["total"] == 1
+
+
+def test_a_job_without_contact_says_so_once_through_the_coordinators_restart(tmp_path, open_page, monkeypatch):
+    spec = structs.replace(spec_of(ranks=2), restart=SHORT_LEASE)
+    monkeypatch.setattr("tests.dashboard.stage.spec_of", lambda **_: spec)
+    with closing(Show(tmp_path, sizes=(2,))) as show:
+        page = open_page(show.begin(), f"#/{JOB}")
+        reason = page.locator(".reason")
+        show.nodes[0].stop()
+        expect(reason).to_contain_text(re.compile("^no contact with n0; its workers may be alive"))
+        expect(page.locator(".head .state")).to_have_text("UNKNOWN")
+        port = show.served.port
+        show.served.kill()
+        expect(reason).to_contain_text(re.compile(r"^UNKNOWN at [\d:]+: no contact with n0; its workers"))
+        show.served.start(port)
+        assert show.now()["no_contact"]["lease_expired"]
+        expect(reason).to_contain_text(re.compile("^no contact with n0; its workers may be alive"))
+        page.close()
+
+
+def test_a_failed_ranks_link_leads_to_its_log_after_the_coordinator_has_exited(tmp_path, open_page, monkeypatch):
+    spec = structs.replace(spec_of(ranks=2), restart=Restart(max_restarts=0))
+    monkeypatch.setattr("tests.dashboard.stage.spec_of", lambda **_: spec)
+    with closing(Show(tmp_path, sizes=(2,))) as show:
+        write_log(show.runs / show.begin().job, 1, 1, [("error", "IndexError: boom")])
+        page = open_page(show, f"#/{JOB}")
+        expect(page.locator(".link")).to_have_text("live")
+        with page.expect_event("requestfinished", lambda request: "/logs?" in request.url and "rank=1" in request.url):
+            show.fault(raised, 1)
+        show.served.kill()
+        page.get_by_role("list", name="Unhealthy ranks").get_by_role("link", name="log").click()
+        expect(page.locator(".lines .msg")).to_have_text(["IndexError: boom"])
+        page.close()

@@ -1,7 +1,9 @@
 """The Log tab's filters and its following, in a real browser."""
 
+from contextlib import closing
+
 from playwright.sync_api import expect
-from tests.dashboard.stage import write_log
+from tests.dashboard.stage import Show, raised, write_log
 
 expect.set_options(timeout=60_000)
 
@@ -56,3 +58,32 @@ def test_the_filters_outlast_a_reload_and_another_tab_and_are_in_the_command(sho
         expect(page.locator(".log")).to_contain_text(
             f"1 line. Full log: zrun logs {show.job} --attempt 1 --rank 4-5 --tail 0"
         )
+
+
+def test_a_search_covers_the_attempts_in_view_and_all_are_offered(tmp_path, open_page):
+    with closing(Show(tmp_path, sizes=(2,))) as show:
+        folder = show.runs / show.begin().job
+        write_log(folder, 1, 1, [("info", "began"), ("error", "IndexError: boom")])
+        page = open_page(show, f"#/{show.job}/log")
+        messages, attempt = page.locator(".lines .msg"), page.get_by_role("combobox", name="attempt")
+        expect(messages).to_have_count(2)
+        show.fault(raised, 1)
+        expect(attempt.get_by_role("option")).to_have_text(["newest", "all", "2", "1"])
+        expect(page.locator(".head .state")).to_have_text("RUNNING")
+        write_log(folder, 2, 1, [("info", "resumed")])
+        expect(messages).to_have_text(["began", "IndexError: boom", "resumed"])
+        expect(page.locator(".lines")).to_contain_text("Attempt 2")
+
+        first_error = page.get_by_role("button", name="First error")
+        first_error.click()
+        expect(messages).to_have_text(["IndexError: boom"])
+        expect(attempt).to_have_value("all")
+        attempt.select_option("")
+        expect(page.locator(".lines")).to_have_text("No errors in attempt 2.")
+        page.get_by_role("button", name="Search all attempts").click()
+        expect(messages).to_have_text(["IndexError: boom"])
+
+        page.get_by_role("searchbox").fill("began|resumed")
+        expect(messages).to_have_text(["began", "resumed"])
+        expect(page.locator(".log")).to_contain_text(f"zrun logs {show.job} --attempt all --tail 0")
+        page.close()

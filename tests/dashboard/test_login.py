@@ -56,3 +56,13 @@ def test_logging_in_leads_to_the_link_that_was_opened_also_when_the_session_has_
             page.get_by_role("button", name="Log in").click()
             expect(page.get_by_role("textbox", name="ranks")).to_have_value("1")
             assert page.url == link
+
+
+def test_a_whole_login_link_serves_as_the_token(show, browser):
+    with closing(browser.new_context()) as context:
+        context.set_default_timeout(60_000)
+        page = context.new_page()
+        page.goto(f"{show.served.address}/login")
+        page.get_by_label("Token").fill(f"http://localhost:1/login?job={show.job}#token={show.served.token}")
+        page.get_by_role("button", name="Log in").click()
+        expect(page).to_have_url(f"{show.served.address}/#/{show.job}")

@@ -4,8 +4,8 @@ import { get, jobPath } from "./api.js";
 import { describeOrigin } from "./attempts.js";
 import { moment, span } from "./format.js";
 import { html, useEffect, useRef, useState } from "./html.js";
-import { prose } from "./prose.js";
-import { jobHistory, now, over } from "./store.js";
+import { prose, sentence } from "./prose.js";
+import { address, jobHistory, now, over } from "./store.js";
 
 const EVERY_MS = 1000;
 
@@ -30,14 +30,38 @@ export function usePolled(path, isFinal = () => false) {
   return answer;
 }
 
-/** `request` is { what, at, attempt, mark }: an accepted action, its time, and the attempt and the save mark from just before it. */
+/**
+ * `request` is { what, at, attempt, mark, answer }: an action that has been sent, its time, the attempt and the save mark
+ * from just before it, and the result of `post` once that has come.
+ */
 export function ActionResult({ request, dismiss }) {
-  const View = { save: SaveResult, restart: RestartResult, stop: StopResult }[request.what];
-  return html`<p class="result" role="status" aria-label="Result"><span>Your request of ${moment(request.at)} · <${View} ...${request} /></span>
-    <button type="button" class="plain" onClick=${dismiss}>Dismiss</button></p>`;
+  const { what, at, answer } = request;
+  const View = answer?.value ? { save: SaveResult, stacks: StacksResult, restart: RestartResult, stop: StopResult }[what] : Unaccepted;
+  return html`<p class="result" role="status" aria-label="Result"><span>Your request of ${moment(at)} · <${View} ...${request} dismiss=${dismiss} /></span>
+    ${answer && html`<button type="button" class="plain" onClick=${dismiss}>Dismiss</button>`}</p>`;
+}
+
+function Unaccepted({ what, answer }) {
+  const name = `${what[0].toUpperCase()}${what.slice(1)}:`;
+  if (!answer) return html`<b>${name}</b> sent, and not answered yet. It cannot be taken back, and takes effect when the coordinator responds.`;
+  if (answer.away) return html`<b class="error">${name}</b> the coordinator did not answer. Unless the job's state shows its effect, send it again.`;
+  return html`<b class="error">${name}</b> ${sentence(answer.error)} ${sentence(answer.hint)}`;
+}
+
+/** The stacks arrive asynchronously, and their tab waits for them. */
+function StacksResult({ answer, dismiss }) {
+  useEffect(() => {
+    location.assign(`${address(now.value.job, "stacks")}?taken=${answer.value.taken}`);
+    dismiss();
+  }, []);
+  return html`<b>Stacks:</b> requested`;
 }
 
 function SaveResult({ mark }) {
+  return mark ? html`<${SaveProgress} mark=${mark} />` : html`<b>Save:</b> requested; the list of checkpoints shows the result`;
+}
+
+function SaveProgress({ mark }) {
   const answer = usePolled(jobPath(now.value.job, `/save?mark=${mark}`), ({ state }) => state !== "waiting");
   if (answer?.error) return html`<b>Save:</b> result unknown: ${prose(answer.error)}`;
   const { state, text } = answer?.value ?? { text: "requested" };

@@ -5,7 +5,7 @@ import { get, jobPath, post } from "./api.js";
 import { html, useEffect, useRef, useState } from "./html.js";
 import { prose, sentence } from "./prose.js";
 import { mayControl } from "./session.js";
-import { address, now, over, jobHistory } from "./store.js";
+import { now, over, jobHistory } from "./store.js";
 
 const ACTIONS = {
   save: { name: "Save now", title: (job) => `Save ${job} now?`, go: "Save" },
@@ -22,12 +22,17 @@ const ACTIONS = {
 
 export function Actions() {
   const [request, setRequest] = useState(null);
-  return html`<${Offers} accepted=${setRequest} />
+  const send = async (sent, body) => {
+    setRequest(sent);
+    const answer = await post(jobPath(now.value.job, `/${sent.what}`), body);
+    setRequest((shown) => (shown === sent ? { ...sent, answer } : shown));
+  };
+  return html`<${Offers} send=${send} />
     ${request && html`<${ActionResult} key=${request.at} request=${request} dismiss=${() => setRequest(null)} />`}
     <${ExitDeadline} />`;
 }
 
-function Offers({ accepted }) {
+function Offers({ send }) {
   const [action, setAction] = useState(null);
   const { job } = now.value;
   if (over.value) {
@@ -39,50 +44,46 @@ function Offers({ accepted }) {
   if (now.value.read_only || !mayControl.value) return html`<div class="actions"><${Line} text=${`zrun status ${job}`} /></div>`;
   return html`<div class="actions">
     ${Object.entries(ACTIONS).filter(([what]) => now.value.attempt || what === "stop").map(([what, { name, danger }]) => html`<button key=${what} type="button" class=${danger ? "danger" : ""} onClick=${() => setAction(what)}>${name}</button>`)}
-    ${action && html`<${Confirmation} what=${action} accepted=${accepted} done=${() => setAction(null)} />`}</div>`;
+    ${action && html`<${Confirmation} what=${action} send=${send} done=${() => setAction(null)} />`}</div>`;
 }
 
-/** Sends a command, unless the job has just come into a state in which it would be ignored. Resolves as `post` does. */
-async function send(job, what, body) {
-  const { value, old } = await get(jobPath(job, "/forecast"));
-  const before = value && !old ? value : { attempt: now.value.attempt }; // the lack of a forecast must not prevent a stop
-  if (before[what]?.refused) return { error: before[what].text, hint: before[what].then };
-  const response = await post(jobPath(job, `/${what}`), body);
-  return { ...response, request: { what, at: Date.now(), attempt: before.attempt, mark: before.save_mark } };
-}
-
-function Confirmation({ what, accepted, done }) {
+/** The dialog closes when the request is sent. So Cancel, for as long as it is offered, means that nothing is sent. */
+function Confirmation({ what, send, done }) {
   const box = useRef();
   const [checked, setChecked] = useState(false);
-  const [result, setResult] = useState(null);
+  const [isChecking, setIsChecking] = useState(false);
+  const [lastCheck, setLastCheck] = useState(null); // it stands until the next polled answer
   const { title, text, go, danger, option } = ACTIONS[what];
   const { job } = now.value;
   const name = jobHistory.value.name || job;
   const answer = usePolled(jobPath(job, "/forecast"));
-  const forecast = text ? { text } : answer?.value?.[checked ? option.forecast : what];
-  const refusal = forecast?.refused ? { error: forecast.text, hint: forecast.then } : [result, answer].find((one) => one?.error);
+  const chosen = checked ? option.forecast : what;
+  const forecast = text ? { text } : (lastCheck?.replaces === answer ? lastCheck : answer)?.value?.[chosen];
+  const refusal = forecast?.refused ? { error: forecast.text, hint: forecast.then } : answer?.error && answer;
   useEffect(() => box.current.showModal(), []);
   const submit = async (event) => {
     event.preventDefault();
-    setResult({ busy: true });
-    const { value, error, hint, request } = await send(job, what, checked ? option.body : {});
-    if (error) {
-      setResult({ error, hint });
+    setIsChecking(true);
+    const { value, old } = await get(jobPath(job, "/forecast")); // the job may just have come into a state that ignores the request
+    if (!box.current?.open) return;
+    setIsChecking(false);
+    const before = value && !old ? value : { attempt: now.value.attempt }; // the lack of a forecast must not prevent a stop
+    if (before[chosen]?.refused) {
+      setLastCheck({ value, replaces: answer });
       return;
     }
-    if (what === "stacks") location.assign(`${address(job, "stacks")}?taken=${value.taken}`); // the stacks arrive asynchronously
-    else accepted(request);
-    box.current?.close();
+    box.current.close();
+    send({ what, at: Date.now(), attempt: before.attempt, mark: before.save_mark }, checked ? option.body : {});
   };
   return html`<dialog ref=${box} onClose=${done} aria-labelledby="asked"><form onSubmit=${submit}>
     <h2 id="asked">${title(name)}</h2>
     ${!forecast && !refusal && html`<p class="ghost" aria-busy="true"></p>`}
     ${forecast && !forecast.refused && html`<p>${prose(forecast.text)} <b>${prose(forecast.then)}</b></p>`}
     ${refusal && html`<p class="error" role="alert">${prose(refusal.error.replace(/\.?$/, "."))} ${sentence(refusal.hint)}</p>`}
-    ${option && html`<label class="check"><input type="checkbox" checked=${checked} onChange=${(e) => setChecked(e.target.checked)} /> ${option.name}</label>`}
+    ${option && html`<label class="check"><input type="checkbox" checked=${checked} disabled=${isChecking} onChange=${(e) => setChecked(e.target.checked)} /> ${option.name}</label>`}
     <p class="dim">Equivalent command</p><${Line} text=${`zrun ${what} ${job}${checked ? option.line : ""}`} />
-    <footer><button type="button" onClick=${() => box.current.close()}>Cancel</button>
-      <button type="submit" class=${danger ? "go danger" : "go"} disabled=${!(forecast || answer) || forecast?.refused || result?.busy}>${go}</button></footer></form></dialog>`;
+    <footer><button type="button" autofocus onClick=${() => box.current.close()}>Cancel</button>
+      <button type="submit" class=${danger ? "go danger" : "go"} disabled=${!(forecast || answer) || forecast?.refused || isChecking}>${isChecking ? "Checking…" : go}</button></footer></form></dialog>`;
 }
 
 /** A command to copy. */

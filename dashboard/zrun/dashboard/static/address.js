@@ -39,7 +39,7 @@ export function setParameters(changes) {
   const { job, part, rest, query } = route.peek();
   const hash = withQuery(address(job, part, rest), query, changes);
   enter(hash);
-  history.replaceState(null, "", hash);
+  history.replaceState(history.state, "", hash);
 }
 
 function withQuery(path, before, changes) {

@@ -86,13 +86,16 @@ export function giveUpWaiting() {
   }
 }
 
-/** POST a command. Resolves to { value } or { error, hint } once it is journaled. */
+/**
+ * POST a command. Resolves to { value } once it is journaled, or to { error, hint }, with `away` if no answer came.
+ * It has no timeout, because a frozen coordinator would carry out an abandoned request all the same.
+ */
 export async function post(path, body = {}) {
   try {
     const response = await fetch(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
     return parse(response, await response.text());
   } catch {
-    return { error: "The coordinator is not responding.", hint: "Training does not depend on it; it restarts automatically." };
+    return { away: true, error: "The coordinator is not responding.", hint: "Training does not depend on it; it restarts automatically." };
   }
 }
 

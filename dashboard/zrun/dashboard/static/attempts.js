@@ -2,7 +2,7 @@
 
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
-import { prose } from "./prose.js";
+import { prose, sentence } from "./prose.js";
 import { address, jobHistory, now, over } from "./store.js";
 import { number, plain, ranks, span } from "./format.js";
 
@@ -57,6 +57,6 @@ function Ends({ job, attempt }) {
   const [found, set] = useState(null);
   useEffect(() => { get(jobPath(job, `/attempts/${attempt}`)).then(set); }, [attempt]);
   if (!found) return html`<p class="ghost"></p>`;
-  if (found.error) return html`<p class="dim">${found.error} ${prose(found.hint)}</p>`;
+  if (found.error) return html`<p class="dim">${sentence(found.error)} ${sentence(found.hint)}</p>`;
   return html`<ul class="ends">${found.value.ends.map((end) => html`<li class=${end.cause ? "first" : ""}><b>${ranks(end.ranks)}</b> ${plain(end.reason)}${end.cause && html` <em>root cause</em>`}</li>`)}</ul>`;
 }

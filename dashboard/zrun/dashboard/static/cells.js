@@ -4,8 +4,9 @@ import { get, jobPath } from "./api.js";
 import { colour } from "./charts.js";
 import { byNode, bytes, indexAt, layout, nodesOf, paint, placeOf } from "./grid.js";
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./html.js";
+import { logAddress } from "./log-filter.js";
 import { CELLS, UNHEALTHY } from "./marks.js";
-import { address, now } from "./store.js";
+import { now } from "./store.js";
 import { number, share, span } from "./format.js";
 
 const MANY = 2000;
@@ -20,7 +21,7 @@ function coloursNow() {
 }
 
 export function Cells({ cells, waiting }) {
-  const { ranks, job } = now.value;
+  const { ranks } = now.value;
   const [nodes, setNodes] = useState(ranks.count > MANY);
   const [chosen, move] = useState(null);
   const [width, setWidth] = useState(0);
@@ -54,7 +55,7 @@ export function Cells({ cells, waiting }) {
     const from = cursor ?? 0;
     const to = event.key in steps ? (cursor === null ? 0 : from + steps[event.key]) : event.key === "Home" ? 0 : event.key === "End" ? shown.length - 1 : event.key === "w" ? worst() : null;
     if (to === null) {
-      if (event.key === "Enter" && cursor !== null) location.assign(`${address(job, "log")}?rank=${rankAt(cursor)}`);
+      if (event.key === "Enter" && cursor !== null) location.assign(logAddress(rankAt(cursor)));
       return;
     }
     event.preventDefault();
@@ -89,5 +90,5 @@ function CellDetails({ waiting, rank, nodes, cell }) {
   if (rank === null) return html`<p id="cell-details" class="dim">${waiting ? "Paler ranks wait less: the palest is the slowest." : "Select a cell for details."}</p>`;
   return html`<p id="cell-details" role="status"><b>${!nodes ? `rank ${rank}` : found ? `node ${found.node}` : `node of rank ${rank}`}</b> ${CELLS[cell][1]}${" "}
     ${found && html`<span>· ${nodes ? `from rank ${rank}` : found.node}, step ${number(found.step)}${found.collective ? `, in ${found.collective}` : ""}, last progress ${span(found.age_s)} ago${found.wait_share === null ? "" : `, waits ${share(found.wait_share, 0)}`}</span>${" "}
-    <a href=${`${address(job, "log")}?rank=${rank}`}>log</a>`}</p>`;
+    <a href=${logAddress(rank)}>log</a>`}</p>`;
 }

@@ -78,7 +78,7 @@ function plotOptions(chart, now, onCursor) {
     width: now.current.scale.width, height: HEIGHT, padding: [26, RIGHT, 6, 0], legend: { show: false },
     scales: {
       x: { time: false, range: () => [now.current.scale.from, now.current.scale.to] },
-      y: { range: (u) => yRange(visible(u, now.current.points), chart) },
+      y: { range: () => yRange(visible(now.current.points, [now.current.scale.from, now.current.scale.to]), chart) },
     },
     axes: [
       { show: false },
@@ -105,10 +105,10 @@ export function colour(value) {
   return (found ? found[dark.matches ? 2 : 1] : value).trim();
 }
 
-/** The points with a value within the x range, or all with a value if there are none. */
-export function visible(u, points) {
+/** The points with a value within the x range, or all with a value if there are none. While uPlot scales y, its own x range is still the old one. */
+export function visible(points, [from, to]) {
   const valued = points.filter(({ y }) => y !== null);
-  const within = valued.filter(({ x }) => x >= u.scales.x.min && x <= u.scales.x.max);
+  const within = valued.filter(({ x }) => x >= from && x <= to);
   return within.length ? within : valued;
 }
 

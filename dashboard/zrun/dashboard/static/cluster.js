@@ -39,7 +39,7 @@ function useNodes() {
       document.removeEventListener("visibilitychange", tick);
     };
   }, []);
-  return { list: answer.list, ageMs: time - answer.askedAt, problem, read };
+  return { list: answer.list, askedAt: answer.askedAt, ageMs: time - answer.askedAt, problem, read };
 }
 
 export function ClusterNodes() {
@@ -49,19 +49,19 @@ export function ClusterNodes() {
 }
 
 function NodeList() {
-  const { list, ageMs, problem, read } = useNodes();
-  const [refusal, setRefusal] = useState("");
+  const { list, askedAt, ageMs, problem, read } = useNodes();
+  const [refusal, setRefusal] = useState(null);
   if (!list && problem) return html`<section class="card nothing"><h1>Nodes</h1><p>${problem}</p></section>`;
   if (!list) return html`<section class="card wait" aria-busy="true"><h1>Nodes</h1><p class="ghost"></p></section>`;
   const isStale = ageMs > STALE_MS;
   const staleNote = isStale && html`<p class="error" role="status">This is how the nodes were ${span(ageMs / 1000)} ago. ${problem}</p>`;
   if (!list.nodes.length) {
     return html`<section class="card nothing"><h1>No node has joined</h1>${staleNote}
-      <p>This command prints a token, and how to start a node's agent with it.</p><pre>zrun token --join</pre></section>`;
+      <p>With the admin token in <code>ZRUN_TOKEN</code>, this command prints a token, and how to start a node's agent with it.</p><pre>zrun token --join --coordinator ${location.origin}</pre></section>`;
   }
   const drain = async (node) => {
-    const { error, hint } = await post(`/api/nodes/${encodeURIComponent(node.node)}/drain`, { undo: node.drained });
-    setRefusal(error ? `${node.node}: ${error} ${hint}` : "");
+    const { error, hint, away } = await post(`/api/nodes/${encodeURIComponent(node.node)}/drain`, { undo: node.drained });
+    setRefusal(error && { text: `${node.node}: ${error} ${hint}`, lastsUntil: away ? performance.now() : Infinity }); // newer rows show what came of it
     await read();
   };
   // Rows keep their places, so that no button moves under the pointer. A cut leaves out healthy nodes first.
@@ -70,7 +70,7 @@ function NodeList() {
   const open = list.nodes.filter((node) => node.condition === "ok").length;
   return html`<section class=${`card cluster${isStale ? " outdated" : ""}`}>
     <header><h1>Nodes</h1><span class="dim">${count(list.nodes.length, "node")}, ${number(open)} ok</span></header>
-    ${staleNote}${refusal && html`<p class="error" role="alert">${refusal}</p>`}
+    ${staleNote}${askedAt < refusal?.lastsUntil && html`<p class="error" role="alert">${refusal.text}</p>`}
     <div class="scroll" tabindex="0"><table>
       <thead><tr><th scope="col">node</th><th scope="col">state</th><th scope="col">jobs</th><th scope="col" class="num">GPUs</th>
         <th scope="col" class="num">last contact</th>${list.may_drain && html`<th scope="col"><span class="hidden">action</span></th>`}</tr></thead>
@@ -83,7 +83,8 @@ function NodeList() {
 
 function Row({ node, ageS, drain }) {
   const [busy, setBusy] = useState(false);
-  const toggle = async () => {
+  const toggle = async ({ detail: clicks }) => {
+    if (busy || clicks > 1) return; // the second click of a double click would undo the first
     setBusy(true);
     await drain(node);
     setBusy(false);
@@ -95,5 +96,6 @@ function Row({ node, ageS, drain }) {
     <td data-label="jobs">${node.jobs.length ? node.jobs.map((job) => html`<a href=${address(job)}>${job}</a>`) : "–"}</td>
     <td class="num" data-label="GPUs"><${Gpus} node=${node} /></td>
     <td class="num" data-label="last contact"><${LastContact} node=${node} ageS=${ageS} /></td>
-    ${drain && html`<td class="num"><button type="button" disabled=${busy} aria-label=${`${action} ${node.node}`} onClick=${toggle}>${action}</button></td>`}</tr>`;
+    ${drain && html`<td class="num"><button type="button" aria-disabled=${busy} aria-label=${`${action} ${node.node}`} onClick=${toggle}
+      onKeyDown=${(event) => event.repeat && event.key === "Enter" && event.preventDefault()}>${busy ? "Sent…" : action}</button></td>`}</tr>`;
 }

@@ -8,9 +8,10 @@ import { jobHistory, now, over } from "./store.js";
 
 const JUST_ENDED_S = 30;
 const MAX_INCIDENTS = 10;
+const MAX_LOGS = 20;
 
 /** Puts the responses in the cache, the most useful first. The paths must be those that the views ask for. */
-function fetchEvidence({ job, attempt }, { incidents }) {
+function fetchEvidence({ job, attempt, ranks, rows }, { incidents }) {
   const [last, ...earlier] = incidents.slice(-MAX_INCIDENTS).reverse();
   const incidentPath = ({ id }) => jobPath(job, `/incidents/${id}`);
   const paths = [
@@ -18,11 +19,12 @@ function fetchEvidence({ job, attempt }, { incidents }) {
     newestLinesPath(job),
     last && jobPath(job, "/events?tail=2000"),
     last && newestLinesPath(job, { attempt: last.attempt, rank: String(linkedRanks(last.ranks)) }),
+    ...[...ranks.unwell, ...rows].slice(0, MAX_LOGS).map(({ rank }) => newestLinesPath(job, { attempt, rank: String(rank) })),
     attempt && jobPath(job, `/attempts/${attempt}`),
     ...earlier.map(incidentPath),
     ...["/settings", "/nodes", "/stacks?or_none=true"].map((rest) => jobPath(job, rest)),
   ];
-  for (const path of paths.filter(Boolean)) get(path);
+  for (const path of new Set(paths.filter(Boolean))) get(path);
 }
 
 export function keepEvidence() {

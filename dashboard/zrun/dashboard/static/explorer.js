@@ -6,7 +6,7 @@ import { chartsOf } from "./curves.js";
 import { html } from "./html.js";
 import { IncidentList } from "./incident-list.js";
 import { Plot } from "./plot.js";
-import { prose } from "./prose.js";
+import { sentence } from "./prose.js";
 import { EXACT_STEPS, markersOf, storedPoints, useExactPoints, useOtherRun } from "./runs.js";
 import { jobHistory, series } from "./store.js";
 import { count, number, span } from "./format.js";
@@ -64,7 +64,7 @@ export function Explorer() {
       <button type="button" onClick=${() => zoomTo((from + to) / 2, to)}>Zoom in</button>
       <button type="button" disabled=${!zoom} onClick=${() => setParameters(NO_ZOOM)}>Reset zoom</button></div>
     <div class="filters"><${RunMenu} job=${route.value.job} /><${OtherMetric} ...${second} /></div>
-    ${other.failure && html`<p class="error" role="alert">${other.failure.error} ${prose(other.failure.hint)}</p>`}
+    ${other.failure && html`<p class="error" role="alert">${sentence(other.failure.error)} ${sentence(other.failure.hint)}</p>`}
     <${Plot} key=${JSON.stringify([byStep, log, runs.map((run) => [run.job, run.chart?.id])])} runs=${runs} smoothing=${smoothing} range=${[from, to]} log=${log} byStep=${byStep}
       formatX=${formatX} formatY=${chart.id === "step_s" ? (seconds) => `${number(seconds)} s` : chart.format} onZoom=${zoomTo} onReset=${() => setParameters(NO_ZOOM)} />
     <p class="dim caption">${byStep ? "Steps" : "Time"} ${formatX(from)} to ${formatX(to)}. Drag to zoom. ${remarks(runs, [from, to], byStep, smoothing, log).join(" ")}

@@ -19,10 +19,15 @@ function endedJob() {
 
 /** A job's row or live data for display. Without contact, an unfinished job is UNKNOWN, as in `zrun status`. */
 export function asShown(job) {
-  const silent = job.state === "RUNNING" && job.no_contact;
-  if (FINAL.has(job.state) || job.state === "UNKNOWN" || (link.value !== "lost" && !silent)) return job;
+  if (FINAL.has(job.state) || job.state === "UNKNOWN") return job;
+  const last = job.state === "RUNNING" && job.no_contact ? withoutContact(job) : job;
+  if (link.value !== "lost") return last;
+  return { ...job, state: "UNKNOWN", steps_per_s: null, reason: [`${last.state} at ${clock(lastHeard())}`, last.reason].filter(Boolean).join(": ") };
+}
+
+function withoutContact(job) {
+  const silent = job.no_contact;
   const unknown = { ...job, state: "UNKNOWN", steps_per_s: null };
-  if (link.value === "lost") return { ...unknown, reason: [`${job.state} at ${clock(lastHeard())}`, job.reason].filter(Boolean).join(": ") };
   if (silent.lease_expired) return unknown; // its reason says so
   const others = silent.nodes_total - silent.nodes.length;
   const who = `${silent.nodes.join(", ")}${others ? ` and ${others} more` : ""}`;

@@ -7,7 +7,7 @@ import { dataShare } from "./time.js";
 import { number, share, size, span } from "./format.js";
 
 const CAUSES = [
-  ["train", "training"], ["save", "blocked on saves"], ["again", "steps repeated"], ["hang", "hung or stalled"], ["unseen", "running, steps not watched"],
+  ["train", "training"], ["save", "blocked on saves"], ["again", "steps lost or repeated"], ["hang", "hung or stalled"], ["unseen", "running, steps not watched"],
   ["down", "down, until restarted"], ["start", "starting"], ["setup", "setup commands"], ["queue", "waiting for nodes"], ["suspended", "suspended"],
   ["stop", "stopping"], ["over", "ended, until resumed"],
 ];

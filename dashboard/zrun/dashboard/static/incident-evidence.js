@@ -51,7 +51,10 @@ export function Evidence({ incident }) {
     <h3>${ranks(group.ranks)}${!caused(group) && html`<span> · secondary failure</span>`}${group.differs && html`<span> · as on rank ${group.source}; the others differ in numbers</span>`}</h3>
     <${TextTail} text=${group.text} />`)}
     ${groups.length > most && html`<p class="dim">Those of ${count(groups.slice(most).flatMap((group) => group.ranks).length, "more rank")} are in the <${LogLink} attempt=${incident.attempt} ranks=${[]} />.</p>`}</section>`;
-  return html`${incident.roll_call && html`<section class="card"><h2>Roll call</h2><pre class="rows" tabindex="0">${plain(incident.roll_call.trimEnd())}</pre></section>`}
+  const ofNodes = failures.filter((failure) => failure.rank < 0 && failure.last_lines?.length > 0).slice(0, MOST_LOGS); // such as of the setup commands
+  return html`${ofNodes.length > 0 && html`<section class="card"><h2>Last output</h2>${ofNodes.map(({ node, message, last_lines: output }) => html`
+      <h3>${node}<span> · ${plain(message)}</span></h3><${TextTail} text=${output.join("\n")} />`)}</section>`}
+    ${incident.roll_call && html`<section class="card"><h2>Roll call</h2><pre class="rows" tabindex="0">${plain(incident.roll_call.trimEnd())}</pre></section>`}
     ${part("Tracebacks", tracebacks)}
     ${stacks.length > 0 && html`<section class="card stacks"><header><h2>Stacks at that moment</h2><span class="dim">${count(stacks.length, "different stack")}</span></header><${Groups} groups=${stacks} /></section>`}
     ${part("Last log lines", lines, MOST_LOGS)}`;

@@ -5,7 +5,7 @@ import { html, useEffect, useState } from "./html.js";
 import { CostCard } from "./incident-cost.js";
 import { Cost } from "./incident-list.js";
 import { Evidence, LogLink } from "./incident-evidence.js";
-import { prose } from "./prose.js";
+import { prose, sentence } from "./prose.js";
 import { address, now, route, jobHistory } from "./store.js";
 import { withoutHeadline, clock, moment, describeIncident, plain, ranks, size } from "./format.js";
 
@@ -33,7 +33,7 @@ export function IncidentPage() {
       ${!hasPaths && incident.frames?.length > 0 && html`<pre tabindex="0" aria-label="Where it happened">${plain(incident.frames.join("\n"))}</pre>`}
       <${Cost} incident=${incident} /></header>
     <div class="columns"><div><section class="card"><h2>Why this is the cause</h2><ul class="because">${incident.because.map((reason) => html`<li>${prose(reason)}</li>`)}</ul>${!hasPaths && html`<${Facts} incident=${incident} />`}</section>
-      ${found === null ? html`<p class="ghost tall" aria-busy="true"></p>` : found.error ? html`<p class="card dim">${found.error} ${prose(found.hint)}</p>` : html`<${Evidence} incident=${found.value} />`}</div>
+      ${found === null ? html`<p class="ghost tall" aria-busy="true"></p>` : found.error ? html`<p class="card dim">${sentence(found.error)} ${sentence(found.hint)}</p>` : html`<${Evidence} incident=${found.value} />`}</div>
       <div><${CostCard} cost=${incident.cost} />
         <section class="card decided"><h2>Decisions</h2><${Decisions} incident=${incident} events=${events} /></section></div></div>
     <nav class="pager" aria-label="Other incidents">${number > 1 ? html`<a href=${address(job, "incidents", number - 1)}>← incident ${number - 1}</a>` : html`<span></span>`}

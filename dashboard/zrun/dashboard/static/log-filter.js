@@ -1,7 +1,11 @@
 // The filter of the log viewer.
 
-import { parameter, route, setParameters } from "./address.js";
+import { address, parameter, route, setParameters } from "./address.js";
 import { useState } from "./html.js";
+import { now, over } from "./store.js";
+
+/** A rank's log. That of a job which has ended names the attempt, as the copies of evidence.js do. */
+export const logAddress = (rank) => `${address(now.value.job, "log")}?${over.value ? `attempt=${now.value.attempt}&` : ""}rank=${rank}`;
 
 /** The typed ranks as `zrun logs --rank` takes them. The page itself writes ranges with a dash, and typing may be under way. */
 export const rankList = (typed) => typed.replaceAll("–", "-").replace(/(\d)\s+(?=\d)/g, "$1,").replace(/\s/g, "").replace(/[,-]$/, "");

@@ -25,6 +25,7 @@ export const newestLinesPath = (job, choices) => logsPath(job, { rank: "", attem
  * Loads the lines for a filter, then polls for new ones. Loaded lines stay visible if a poll fails.
  * While `hasMore`, `readOn` adds the next page: the older lines, or with `filter.start` the newer ones.
  * `trimmed` says that following has pushed out the oldest lines, so that the next page would leave a gap.
+ * `attempt` is the one with which the lines have begun. Following goes on into later ones, unless the filter names one.
  * `asOf` is the time of the last read, if the log may have grown since and cannot be read now.
  */
 function useLines(job, filter, follow) {
@@ -49,7 +50,7 @@ function useLines(job, filter, follow) {
       if (error) return set((before) => ({ ...before, busy: false, error, hint }));
       if (filter.start) cursor = value.cursor;
       const next = paging(value);
-      set((before) => ({ ...next, trimmed: before.trimmed, lines: filter.start ? [...before.lines, ...value.lines] : [...value.lines, ...before.lines] }));
+      set((before) => ({ ...next, attempt: before.attempt, trimmed: before.trimmed, lines: filter.start ? [...before.lines, ...value.lines] : [...value.lines, ...before.lines] }));
     };
     const append = (before, lines) => {
       const all = [...before.lines, ...lines];
@@ -68,7 +69,7 @@ function useLines(job, filter, follow) {
           if (fresh || !away) set((before) => ({ ...(fresh ? { lines: [] } : before), error, hint })); // otherwise the connection banner reports it
         } else if (fresh) {
           cursor = value.cursor;
-          set({ lines: value.lines, ...paging(value) });
+          set({ lines: value.lines, attempt: value.attempt, ...paging(value) });
         } else if (!old) {
           cursor = value.cursor;
           set((before) => (value.lines.length || before.error ? append(before, value.lines) : before));
@@ -89,9 +90,13 @@ function useLines(job, filter, follow) {
 
 export function LogView() {
   const { job } = route.value;
-  const [filter, setFilter] = useFilter();
+  const [filter, applyFilter] = useFilter();
   const [follow, setFollow] = useState(!filter.start);
-  const { lines, error, hint, hasMore, stoppedEarly, trimmed, busy, asOf, readOn } = useLines(job, filter, follow && !filter.first);
+  const { lines, error, hint, hasMore, stoppedEarly, trimmed, busy, asOf, attempt, readOn } = useLines(job, filter, follow && !filter.first);
+  // After a restart, "newest" no longer covers the lines in view. Any search must still include them.
+  const scope = filter.attempt || (lines?.length && attempt < now.value.attempt ? "all" : "");
+  const setFilter = (choices) => applyFilter({ ...choices, attempt: scope });
+  const chooseAttempt = ({ target }) => applyFilter({ ...filter, attempt: target.value, typed: false });
   const box = useRef();
   const fromEnd = useRef(null); // where the view was before older lines were added above it
   useLayoutEffect(() => {
@@ -115,6 +120,7 @@ export function LogView() {
     else readOn();
   };
   const isBehind = filter.start && hasMore;
+  const isPartial = attempt > 0 && now.value.attempt > 1 && filter.attempt !== "all";
   const side = filter.start ? "newer" : "older";
   const hasUnread = hasMore || (trimmed && !filter.start);
   const unread = hasUnread && html`<p class="dim" role="status">${stoppedEarly && !trimmed && `The search stopped early: ${side} lines have not been searched. `}
@@ -127,7 +133,7 @@ export function LogView() {
   };
   return html`<section class="card log" aria-labelledby="log"><h2 id="log" class="hidden">Log</h2><form class="filters" onSubmit=${(event) => event.preventDefault()}>
       <label>ranks <input name="rank" placeholder="all" title="For example 0,2 or 0-7" size="6" value=${filter.rank} onInput=${change("rank")} /></label>
-      <label>attempt <select value=${filter.attempt} onChange=${change("attempt")}><option value="">newest</option>
+      <label>attempt <select value=${filter.attempt} onChange=${chooseAttempt}><option value="">newest</option><option value="all">all</option>
         ${[...jobHistory.value.attempts].reverse().map((one) => html`<option value=${one.attempt}>${one.attempt}</option>`)}</select></label>
       <label>show <select value=${filter.level} onChange=${change("level")}>${LEVELS.map(([value, name]) => html`<option value=${value}>${name}</option>`)}</select></label>
       <label class="grow">text <input type="search" name="grep" placeholder="a regular expression" value=${filter.grep} onInput=${change("grep")} /></label>
@@ -138,12 +144,14 @@ export function LogView() {
     ${!filter.start && unread}
     ${lines === null ? html`<p class="ghost tall" aria-busy="true"></p>` : html`<div class="lines-head" aria-hidden="true"><time>time</time><span class="from">rank</span><span class="at">step</span><span>line</span></div>
       <ol class="lines" ref=${box} onScroll=${onScroll} tabindex="0" aria-label="Log lines">
-      ${lines.map((line) => html`<${Line} line=${line} />`)}${!lines.length && !error && html`<li class="dim">${filter.first ? "No errors in the log." : `No matching lines${hasMore ? " so far" : ""}.`}</li>`}</ol>`}
+      ${lines.map((line, i) => html`${line.attempt > lines[i - 1]?.attempt && html`<li class="dim">Attempt ${line.attempt}</li>`}<${Line} line=${line} />`)}
+      ${!lines.length && !error && html`<li class="dim">${filter.first ? "No errors" : "No matching lines"}${isPartial ? ` in attempt ${attempt}` : ""}${hasMore ? " so far" : ""}.</li>`}</ol>`}
+    ${lines?.length === 0 && !error && isPartial && html`<p><button type="button" onClick=${() => applyFilter({ ...filter, attempt: "all" })}>Search all attempts</button></p>`}
     ${filter.start && unread}
-    <p class="dim">${lines?.length ? `${number(lines.length)} ${lines.length === 1 ? "line" : "lines"}${asOf ? `, as of ${clock(asOf)}; newer ones may be missing` : hasMore || trimmed ? `, the ${isBehind ? "first" : "newest"} ones` : ""}. ` : ""}Full log: <code>${fullLogCommand(now.value.job, filter)}</code></p></section>`;
+    <p class="dim">${lines?.length ? `${number(lines.length)} ${lines.length === 1 ? "line" : "lines"}${asOf ? `, as of ${clock(asOf)}; newer ones may be missing` : hasMore || trimmed ? `, the ${isBehind ? "first" : "newest"} ones` : ""}. ` : ""}Full log: <code>${fullLogCommand(now.value.job, scope, filter.rank)}</code></p></section>`;
 }
 
-function fullLogCommand(job, { attempt, rank }) {
+function fullLogCommand(job, attempt, rank) {
   const options = [["--attempt", attempt], ["--rank", rankList(rank)]].filter(([, value]) => value);
   return ["zrun logs", job, ...options.flat(), "--tail 0"].join(" ");
 }

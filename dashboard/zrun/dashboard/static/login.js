@@ -1,8 +1,9 @@
 // Exchanges the token for a session cookie. It comes from the form or the URL fragment, which no server sees.
 
 const errorText = document.getElementById("said");
-const job = new URLSearchParams(location.search).get("job");
-let destination = job ? `/#/${encodeURIComponent(job)}` : "/";
+const pageOf = (job) => (job ? `/#/${encodeURIComponent(job)}` : "/");
+const tokenIn = ({ hash }) => new URLSearchParams(hash.slice(1)).get("token");
+let destination = pageOf(new URLSearchParams(location.search).get("job"));
 
 async function logIn(token) {
   errorText.textContent = "";
@@ -29,7 +30,7 @@ function logInFromUrl() {
     destination = `/${location.hash}`;
     return;
   }
-  const given = new URLSearchParams(location.hash.slice(1)).get("token");
+  const given = tokenIn(location);
   if (!given) return;
   history.replaceState(null, "", "/login"); // out of the address bar and the history
   logIn(given);
@@ -40,5 +41,8 @@ logInFromUrl();
 
 document.querySelector("form").addEventListener("submit", (event) => {
   event.preventDefault();
-  logIn(document.getElementById("token").value.trim());
+  const typed = document.getElementById("token").value.trim();
+  const link = URL.canParse(typed) && new URL(typed); // a whole login link
+  if (link && link.searchParams.has("job")) destination = pageOf(link.searchParams.get("job"));
+  logIn((link && tokenIn(link)) || typed);
 });

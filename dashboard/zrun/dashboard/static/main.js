@@ -7,6 +7,7 @@ import { ConnectionBanner, LinkState } from "./freshness.js";
 import { html, render, useEffect } from "./html.js";
 import { JobPage } from "./job.js";
 import { JobList } from "./jobs.js";
+import { keepScrollPosition } from "./scroll.js";
 import { LogOut } from "./session.js";
 import { address, jobs, listIsPolled, route, start, jobHistory } from "./store.js";
 
@@ -25,7 +26,7 @@ function Top() {
     document.getElementById("main").focus();
   };
   return html`<a class="skip" href="#main" onClick=${skip}>Skip to content</a><header class="top">
-    <a class="brand" href="#/" aria-label="zrun, all jobs"><svg viewBox="0 0 20 20" aria-hidden="true"><path d="M4 5h12L4 15h12" /></svg>zrun</a>
+    <a class="brand" href=${lastAddress("")} aria-label="zrun, all jobs"><svg viewBox="0 0 20 20" aria-hidden="true"><path d="M4 5h12L4 15h12" /></svg>zrun</a>
     ${job && html`<nav aria-label="Breadcrumb"><a href=${lastAddress("")}>Jobs</a><span aria-hidden="true">/</span><a href=${address(job)} aria-current="page">${jobHistory.value?.name || job}</a></nav>`}
     ${!job && html`<${OtherPage} />`}
     <${LinkState} />
@@ -49,4 +50,5 @@ function App() {
 
 start();
 keepEvidence();
+keepScrollPosition();
 render(html`<${App} />`, document.getElementById("page"));

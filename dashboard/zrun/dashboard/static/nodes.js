@@ -3,7 +3,7 @@
 import { address } from "./address.js";
 import { get, jobPath } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
-import { prose } from "./prose.js";
+import { sentence } from "./prose.js";
 import { now, over } from "./store.js";
 import { Timeline } from "./timeline.js";
 import { count, number, plain, size, span } from "./format.js";
@@ -26,7 +26,7 @@ function NodeTable() {
     return () => clearInterval(timer);
   }, [job]);
   if (!found) return html`<section class="card"><h2>Nodes</h2><p class="ghost tall" aria-busy="true"></p></section>`;
-  if (found.error) return html`<section class="card"><h2>Nodes</h2><p class="dim">${found.error} ${prose(found.hint)}</p></section>`;
+  if (found.error) return html`<section class="card"><h2>Nodes</h2><p class="dim">${sentence(found.error)} ${sentence(found.hint)}</p></section>`;
   const nodes = [...found.value.nodes].sort((a, b) => Number(a.condition === "ok") - Number(b.condition === "ok") || b.faults - a.faults);
   const cluster = !now.value.read_only && html`<a href=${address("", "nodes")}>The whole cluster</a>`;
   if (!nodes.length) {

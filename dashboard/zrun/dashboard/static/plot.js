@@ -9,6 +9,7 @@ import { TICK_INTERVALS } from "./scale.js";
 import { number } from "./format.js";
 
 const STEP_INTERVALS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((factor) => factor * 10 ** power)).flat();
+const NULL_EXPAND = 2; // for uPlot.join: a run's gap extends over the other run's samples within it
 
 export function Plot(props) {
   const box = useRef();
@@ -37,7 +38,8 @@ export function Plot(props) {
 }
 
 function alignedData({ runs, smoothing, log }) {
-  return uPlot.join(runs.map(({ points }) => line(points, smoothing)).map(([xs, ys]) => [xs, ys.map((y) => (log && y <= 0 ? null : y))]));
+  const tables = runs.map(({ points }) => line(points, smoothing)).map(([xs, ys]) => [xs, ys.map((y) => (log && y <= 0 ? null : y))]);
+  return uPlot.join(tables, tables.map((columns) => columns.map(() => NULL_EXPAND)));
 }
 
 function plotOptions(latest) {
@@ -49,7 +51,7 @@ function plotOptions(latest) {
   const axis = (format) => ({ font: FONT, stroke: text, ticks: { show: false }, grid: { stroke: grid, width: 1 }, values: (u, ticks) => ticks.map((tick) => (tick === null ? "" : format(tick))) });
   return {
     padding: [6 + LABEL_HEIGHT * runs.length, 24, 0, 0],
-    scales: { x: { time: false, range: () => latest.current.range }, y: { distr: log ? 3 : 1, range: (u) => yRange(visible(u, latest.current.runs.flatMap(({ points }) => points)), log) } },
+    scales: { x: { time: false, range: () => latest.current.range }, y: { distr: log ? 3 : 1, range: () => yRange(visible(latest.current.runs.flatMap(({ points }) => points), latest.current.range), log) } },
     axes: [{ ...axis(formatX), size: 30, space: 80, incrs: byStep ? STEP_INTERVALS : TICK_INTERVALS }, { ...axis(formatY), size: 70, space: 36, ...ticksFor(chart), ...(log && { splits: logTicks, filter: (u, ticks) => ticks }) }],
     series: [
       { label: byStep ? "step" : "time", value: (u, x) => (typeof x === "number" ? formatX(x) : "–") },

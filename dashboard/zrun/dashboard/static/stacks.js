@@ -2,7 +2,7 @@
 
 import { get, jobPath, post } from "./api.js";
 import { html, useEffect, useState } from "./html.js";
-import { prose } from "./prose.js";
+import { sentence } from "./prose.js";
 import { mayControl } from "./session.js";
 import { now, over, route } from "./store.js";
 import { count, moment, plain, ranks } from "./format.js";
@@ -35,7 +35,7 @@ export function Stacks() {
   return html`<section class="card stacks"><header><h2>Stacks</h2>${found?.value?.taken && html`<span class="dim">${takenAt(found.value.taken)}</span>`}
       ${!over.value && !now.value.read_only && mayControl.value && html`<button type="button" class="go" disabled=${busy} onClick=${take}>${busy ? "Capturing…" : "Capture stacks"}</button>`}</header>
     ${!found && html`<p class="ghost tall" aria-busy="true"></p>`}
-    ${found?.error && html`<p class="error" role="alert">${found.error} ${prose(found.hint)}</p>`}
+    ${found?.error && html`<p class="error" role="alert">${sentence(found.error)} ${sentence(found.hint)}</p>`}
     ${found?.value && !found.value.taken && html`<p class="dim">${over.value ? "No stacks were captured. For a hang, see its incident." : "No stacks captured yet. Capturing takes a few milliseconds."}</p>`}
     ${found?.value?.taken && html`<${Groups} groups=${found.value.groups} />`}</section>`;
 }
@@ -49,7 +49,7 @@ function takenAt(name) {
 export function Groups({ groups }) {
   return html`<div class="groups">${groups.map((group, index) => html`<details open=${index < 3}>
     <summary><b>${count(group.ranks.length, "rank")}</b> <span class="dim">${ranks(group.ranks)}</span><code>${placeIn(group.stack)}</code></summary>
-    <pre tabindex="0">${plain(group.stack.trimEnd())}</pre></details>`)}</div>`;
+    <pre tabindex="0">${mainThreadFirst(plain(group.stack.trimEnd()))}</pre></details>`)}</div>`;
 }
 
 /** faulthandler does not label the main thread, but prints it last. */
@@ -57,6 +57,15 @@ function crashedOrMainThread(stack) {
   const threads = stack.split(/^(?=(?:Current thread|Thread) )/m);
   const heading = stack.startsWith("Fatal Python error") ? "Current thread" : '"MainThread"';
   return threads.find((thread) => thread.split("\n")[0].includes(heading)) ?? threads.at(-1);
+}
+
+/** Moves the thread that crashed, or else the main thread, before the others. */
+function mainThreadFirst(stack) {
+  const first = stack.search(/^(?:Current thread|Thread) /m);
+  const [main] = crashedOrMainThread(stack).split("\n\n"); // what follows a blank line is not part of it
+  const start = stack.indexOf(main);
+  if (first < 0 || start <= first) return stack;
+  return `${stack.slice(0, first)}${main.trimEnd()}\n\n${stack.slice(first, start).trimEnd()}${stack.slice(start + main.length)}`;
 }
 
 /** The innermost frame of the thread that crashed, or else of the main thread. */

@@ -8,16 +8,17 @@ import { share } from "./format.js";
 /** From the bottom up, so that the losses share a baseline. */
 const PARTS = [
   ["data", "waiting for data"], ["ranks", "waiting for other ranks"], ["eval", "evaluation"], ["save", "saves"],
-  ["zrun", "zrun"], ["unknown", "unknown"], ["rest", "computing and the rest"],
+  ["zrun", "zrun"], ["hang", "hung or stalled"], ["unknown", "unknown"], ["rest", "computing and the rest"],
 ];
 const HEIGHT = 64;
 const TOP = 6;
 const MIN_SHOWN = 0.005;
 
-/** The spans within the scale, each with the seconds of its parts in the order of PARTS. */
-function spansOf(columns, scale) {
-  const spans = (columns?.from_s ?? []).map((from, i) => ({ from, to: columns.to_s[i], seconds: PARTS.map(([name]) => columns[name][i]) }));
-  return spans.filter(({ from, to, seconds }) => to > scale.from && from < scale.to && sum(seconds) > 0);
+/** The spans within the scale, each with the seconds of its parts in the order of PARTS. A hang is a span of its own. */
+function spansOf({ time: columns, hangs = [] }, scale) {
+  const measured = (columns?.from_s ?? []).map((from, i) => ({ from, to: columns.to_s[i], seconds: PARTS.map(([name]) => columns[name]?.[i] ?? 0) }));
+  const hung = hangs.map(([from, to]) => ({ from, to, seconds: PARTS.map(([name]) => (name === "hang" ? to - from : 0)) }));
+  return [...measured, ...hung].filter(({ from, to, seconds }) => to > scale.from && from < scale.to && sum(seconds) > 0);
 }
 
 const sum = (numbers) => numbers.reduce((total, one) => total + one, 0);
@@ -33,12 +34,12 @@ function outline(spans, place, scale) {
 /** The share of all recorded time that the ranks have waited for data. */
 export function dataShare() {
   const columns = series.value?.time;
-  const whole = columns ? sum(PARTS.map(([name]) => sum(columns[name]))) : 0;
+  const whole = columns ? sum(PARTS.map(([name]) => sum(columns[name] ?? []))) : 0;
   return whole ? sum(columns.data) / whole : 0;
 }
 
 export function TimeChart({ scale }) {
-  const spans = spansOf(series.value?.time, scale);
+  const spans = spansOf(series.value ?? {}, scale);
   if (!spans.length) return null;
   const seconds = PARTS.map((_, place) => sum(spans.map((one) => one.seconds[place])));
   const parts = PARTS.map(([name, label], place) => ({ name, label, place, part: seconds[place] / sum(seconds), unseen: series.value.time.unseen.includes(name) }));
