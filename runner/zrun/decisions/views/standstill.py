@@ -156,8 +156,8 @@ class StandstillWatch:
         if self._left_at is None:
             last = self._look_while_running(job, job.latest_attempt, now, motion, known if is_quiet else None)
             stalled |= {job.attempt: last} if is_quiet else {}
-        elif found := _standstill_at_end(job, now - self._left_at, motion, known, limit_s):
-            stalled[job.attempt] = found
+        elif at_end := _standstill_at_end(job, now - self._left_at, motion, known, limit_s):
+            stalled[job.attempt] = at_end
         self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, stalled)
 
     def _look_while_running(
