@@ -54,7 +54,8 @@ def wanted_end_s(kind, phase, job):
         if job.ranks == 1:
             return (30 * MINUTE, 31 * MINUTE) if in_step else (75 * MINUTE, 76 * MINUTE)
         return (bare, bare + 5) if in_step else (30 * MINUTE, 32 * MINUTE)
-    if in_step and job.loop == "session" and kind not in {"server", "child"}:
+    awaits_own_queue = kind == "kernel" and job.ranks == 1
+    if in_step and job.loop == "session" and kind not in {"server", "child"} and not awaits_own_queue:
         return 30, 35
     if kind in {"kernel", "link", "locked"} and phase is not Phase.SETUP:
         return 170, 180
@@ -63,7 +64,7 @@ def wanted_end_s(kind, phase, job):
     return min(bare, 30 * MINUTE) - 1, min(bare, 30 * MINUTE) + 1
 
 
-@pytest.mark.parametrize("loop", ["plain", "trainer"])
+@pytest.mark.parametrize("loop", ["plain", "trainer", "session"])
 def test_one_gpu_may_take_minutes_for_its_queue_even_if_a_restart_is_cheap(loop):
     assert StallingJob(loop, 1).train(20.0).stall("kernel", lasts_s=150.0).ended_s == NEVER
     assert 170 <= StallingJob(loop, 1).train(20.0).stall("kernel").ended_s <= 180

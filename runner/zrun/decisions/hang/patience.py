@@ -29,8 +29,8 @@ def patience_s(job: Job, *, own_code: bool = False) -> float:
     """Return `watchdog.patience` if the user has set it, or else the minimum patience.
 
     The minimum is 30 s, or three times the longest pause from which the job has recovered if that is more. `own_code`
-    raises the 30 s to 10 minutes. It means that the script has no Session, and stalls in its own code rather than in a
-    collective, or on a device that may wait in one.
+    raises the 30 s to 10 minutes. It means that the script has no Session and stalls in its own code rather than in a
+    collective, or that it waits for a device without peers.
     """
     if (explicit := _explicit_s(job)) is not None:
         return explicit

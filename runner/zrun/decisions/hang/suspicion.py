@@ -166,11 +166,12 @@ def build_suspicion(
         timeout_s=context.collective_wait_limit.seconds,
         # Whether a culprit may be stalled in the script's own code, such as a long evaluation. Even one that seems
         # unblocked is not, if it is in a meeting or in a blocking call.
-        own_code=not context.uses_session
-        and (
-            any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits)
-            or all(map(context.waits_for_own_kernels, diagnosis.culprits))
-        ),
+        # The kernels that a rank without peers has queued are its own code, with or without a Session.
+        own_code=(
+            not context.uses_session
+            and any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits)
+        )
+        or (bool(diagnosis.culprits) and all(map(context.waits_for_own_kernels, diagnosis.culprits))),
         sides=list(diagnosis.one_rank_per_side),
         waiters=list_waiters(diagnosis),
         stages=list(first.pipeline_stages),
