@@ -125,10 +125,14 @@ class DeviceMonitor:
 
         if not status.has_pending_marker:
             # A probe goes to this thread's current stream. That is the default stream, which is never captured.
-            for device in watched:
-                devices.bind_thread(device)
-                self._probes[device] = devices.record_event(device, self._probes.get(device))
-            self._probed_devices = watched
+            try:
+                for device in watched:
+                    devices.bind_thread(device)
+                    self._probes[device] = devices.record_event(device, self._probes.get(device))
+            except RuntimeError:  # a capture on a blocking stream has begun since `_can_probe`
+                self._publish(heartbeat, None)
+            else:
+                self._probed_devices = watched
 
     def _has_finished_probe(self, device: torch.device) -> bool:
         return devices.is_event_done(self._probes[device])
