@@ -93,6 +93,13 @@ def test_no_context_after_a_rank_that_forked_or_changed_its_environment_first(st
 
 
 @pytest.mark.long
+def test_no_context_after_a_rank_that_configured_the_driver_between_its_start_and_the_context(stage):
+    write_script(stage, after="os.environ['CUDA_DEVICE_MAX_CONNECTIONS'] = '1'")
+    assert stage.run("train.py") == 0, stage.story()
+    assert restart(stage) == [[], [1]]
+
+
+@pytest.mark.long
 def test_no_context_if_the_job_has_disabled_it(stage):
     stage.settings = RankSettings(disable_hooks=("gpu",))
     write_script(stage)

@@ -42,6 +42,11 @@ class CudaStart:
     variables: dict[str, str | None]
     """The changes to the environment before the driver's start. None means removed."""
 
+    def misses_driver_setting(self, later_variables: Mapping[str, str | None]) -> bool:
+        """Whether the rank has set a variable of the driver's after its start, and so maybe before the context."""
+        changed = {name for name, _ in later_variables.items() - self.variables.items()}
+        return any(name.startswith("CUDA_") for name in changed - {"CUDA_MODULE_LOADING"})  # torch sets that itself
+
 
 class CudaStartRecorder:
     """Follows a rank's forks and variables until the driver has started. Create it right before the script."""

@@ -90,7 +90,8 @@ class Preload:
         if same_rank and record.cuda is not None and self._first_repeated is not None:
             # Before CUDA's start, only the imports that were repeated here may have changed the rank's environment.
             set_by_imports = self._effects.variables | self._effects.late_variables
-            if record.cuda.variables.items() <= set_by_imports.items():
+            is_repeatable = record.cuda.variables.items() <= set_by_imports.items()
+            if is_repeatable and not record.cuda.misses_driver_setting(record.variables or {}):
                 self.context = EarlyContext(record.cuda, initial_env, record.variables or {})
 
         # Note what the libraries have added to sys.path and sys.meta_path, so that `hide` can take it out too.
