@@ -64,24 +64,31 @@ def test_an_expensive_first_snapshot_is_free_and_the_second_follows_after_a_minu
     assert taken == pytest.approx([1, 61, 200, 350, 500], abs=1)
 
 
-@pytest.mark.parametrize("busy", [SlotState.ALLOCATING, SlotState.PINNING])
 @pytest.mark.parametrize("resumed", [0, 5000])
 @pytest.mark.parametrize("step_s", [0.1, 10.0])
-def test_the_first_snapshot_follows_the_preparation_within_two_seconds_or_a_step(step_s, resumed, busy):
+def test_the_first_snapshot_follows_the_allocation_within_two_seconds_or_a_step(step_s, resumed):
     def slot_at(step):
-        return busy if (step - resumed) * step_s < 55 else SlotState.READY
+        return SlotState.ALLOCATING if (step - resumed) * step_s < 55 else SlotState.READY
 
     steps = range(resumed, resumed + 2000)
     taken = schedule(MemoryCadence("auto", resumed), steps, repeat(3.0), step_s=step_s, slot_at=slot_at)
     assert 55 <= (taken[0] - resumed) * step_s <= 55 + max(2, step_s)
 
 
-@pytest.mark.parametrize("busy", [SlotState.ALLOCATING, SlotState.PINNING])
 @pytest.mark.parametrize("step_s", [0.1, 10.0, 45.0, 600.0])
-def test_a_slow_preparation_delays_the_first_snapshot_by_two_minutes_or_three_steps_at_most(step_s, busy):
+def test_a_slow_allocation_delays_the_first_snapshot_by_two_minutes_or_three_steps_at_most(step_s):
     cadence = MemoryCadence("auto")
-    (first,) = schedule(cadence, range(2000), [3.0], step_s=step_s, slot_at=lambda _: busy)
+    (first,) = schedule(cadence, range(2000), [3.0], step_s=step_s, slot_at=lambda _: SlotState.ALLOCATING)
     assert 80 <= (first - 1) * step_s <= max(115, 2 * step_s)
+
+
+@pytest.mark.parametrize(("pinning_s", "first_s"), [(5, 5), (90, 15)])
+def test_the_first_snapshot_waits_only_briefly_for_the_pinning(pinning_s, first_s):
+    def slot_at(step):
+        return SlotState.PINNING if step < 10 * pinning_s else SlotState.READY
+
+    taken = schedule(MemoryCadence("auto"), range(1000), repeat(0.01), slot_at=slot_at)
+    assert first_s <= taken[0] / 10 <= first_s + 2
 
 
 def test_only_a_checkpoint_copies_into_a_slot_that_is_being_pinned():

@@ -24,6 +24,8 @@ from zrun.state.memory.measurements import Measurements, SlotState
 _FIRST_WITHIN_S: Final = 100.0
 _FIRST_WITHIN_STEPS: Final = 3
 """After this time and these steps, the training waits for the first snapshot's memory."""
+_FIRST_PINNED_WITHIN_S: Final = 15.0
+"""After this time, the first snapshot no longer waits for the pinning, since a fault would lose all steps so far."""
 _LATER_TRAINING_WAIT_S: Final = 5.0
 """If earlier trainings of the process have spent the opening balance, a new one waits this long for a snapshot."""
 _WAIT_AFTER_COSTLY_S: Final = 60.0
@@ -63,9 +65,9 @@ class MemoryCadence:
 
     Under "auto":
 
-    1. The first snapshot is taken as soon as a thread has prepared its slot.
-    2. So is the second. The first copy was cold, and so says little about later ones. If it was costly, the second
-       comes a minute later, and measures the cost again.
+    1. The first snapshot is taken as soon as a thread has prepared its slot, or has been pinning it for long.
+    2. The second waits until its slot is pinned. The first copy was cold, and so says little about later ones. If it
+       was costly, the second comes a minute later, and measures the cost again.
     3. Any other waits until the balance covers it, so a cost that was higher than expected is made up for.
     """
 
@@ -143,9 +145,10 @@ class MemoryCadence:
 
     def _awaits_slot(self, step: int, measured: Measurements, occasion: Occasion) -> bool:
         """Whether to put the snapshot off until its slot is ready. A checkpoint cannot wait for the pinning."""
-        if measured.slot is SlotState.READY or self.is_first_late(step, measured, _FIRST_WITHIN_S):
-            return False
-        return measured.slot is SlotState.ALLOCATING or occasion is not Occasion.NEEDED
+        if measured.slot is SlotState.ALLOCATING:
+            return not self.is_first_late(step, measured, _FIRST_WITHIN_S)
+        can_wait = occasion is not Occasion.NEEDED and not self.is_first_late(step, measured, _FIRST_PINNED_WITHIN_S)
+        return measured.slot is SlotState.PINNING and can_wait
 
     def is_first_late(self, step: int, measured: Measurements, limit_s: float) -> bool:
         """Whether the first snapshot is overdue: after one more step, it would have been put off for over `limit_s`."""
