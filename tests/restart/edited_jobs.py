@@ -14,7 +14,7 @@ from zrun.core import env
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage import reads
-from zrun.restart.edits import hooks
+from zrun.restart.inputs import hooks
 from zrun.restart.verify import results
 from zrun.watch.rank.context import RankContext
 

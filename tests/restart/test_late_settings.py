@@ -9,7 +9,8 @@ from tests.restart.edited_jobs import in_shell, job, make, use
 from tests.worker.hooked import install
 
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart.edits import hooks, record, recorder
+from zrun.formats.inputs import record
+from zrun.restart.inputs import hooks, recorder
 from zrun.watch.rank.context import RankContext
 
 __all__ = ["install", "job"]

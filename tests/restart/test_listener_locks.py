@@ -11,8 +11,9 @@ from tests.worker.hooked import install
 
 from zrun.core import sources as digests
 from zrun.core.host.storage_thread import StorageThread
+from zrun.formats.inputs import record
 from zrun.restart import sources
-from zrun.restart.edits import hooks, record
+from zrun.restart.inputs import hooks
 from zrun.restart.set_up_files.stale_reads import StaleReads
 
 __all__ = ["install", "job"]

@@ -8,8 +8,8 @@ from tests.restart.edited_jobs import in_shell, job, make, read_in_library, use
 from tests.worker.hooked import install
 
 from zrun.core.storage import reads
-from zrun.restart.edits import callers
-from zrun.restart.edits.selection import InputSelection
+from zrun.restart.inputs import callers
+from zrun.restart.inputs.selection import InputSelection
 
 __all__ = ["install", "job"]
 

@@ -9,7 +9,8 @@ import pytest
 from tests.restart.edited_jobs import job, make
 from tests.worker.hooked import install
 
-from zrun.restart.edits import hooks, record, wrappers
+from zrun.formats.inputs import record
+from zrun.restart.inputs import hooks, wrappers
 
 __all__ = ["install", "job"]
 

@@ -6,8 +6,8 @@ import pytest
 from tests.restart.edited_jobs import in_shell, job, make, use
 from tests.worker.hooked import install
 
-from zrun.restart.edits import record
-from zrun.restart.edits.write_backs import MOST_WRITES
+from zrun.formats.inputs import record
+from zrun.restart.inputs.write_backs import MOST_WRITES
 
 __all__ = ["install", "job"]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from zrun.core import env
 from zrun.core.hooks.patches import Patches
 from zrun.core.run_dir import RunFolder
-from zrun.formats import named_files
-from zrun.formats.named_files import LAUNCH, READ, WRITTEN
+from zrun.formats.inputs import samples as named_files
+from zrun.formats.inputs.samples import LAUNCH, READ, WRITTEN
 from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent
 from zrun.watch.rank.context import RankContext

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from zrun.core import env, sources
 from zrun.core.hooks.patches import Patches
-from zrun.restart.edits import hooks as edit_hooks
+from zrun.restart.inputs import hooks as edit_hooks
 from zrun.restart.source_record import Sources
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.watch.process import file_stream

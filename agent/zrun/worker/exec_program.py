@@ -64,7 +64,7 @@ def _record_inputs(program: str, command: list[str]) -> None:
     # A command that runs once per node leaves the training to its launches, which have records of their own.
     if not is_on("edited-files") or (description is not None and description.runs_once_per_node):
         return
-    from zrun.restart.edits import wrappers  # under --observe, its layer must not be loaded
+    from zrun.restart.inputs import wrappers  # under --observe, its layer must not be loaded
 
     wrappers.record_scripts([program, *command[1:]])
     if reexec.wrap_command(program, command, sys.executable) is None:  # otherwise that Python becomes the rank

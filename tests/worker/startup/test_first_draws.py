@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart.edits.hooks import edits_of
+from zrun.restart.inputs.hooks import edits_of
 from zrun.restart.script_saves import hooks as script_saves
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds

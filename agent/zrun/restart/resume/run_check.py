@@ -27,7 +27,7 @@ from zrun.core.storage import reads
 from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
 from zrun.formats import other_runs
-from zrun.restart.edits.hooks import edits_of
+from zrun.restart.inputs.hooks import edits_of
 from zrun.restart.resume import call_matching, settings, unfinished_runs
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.verify.results import end_job

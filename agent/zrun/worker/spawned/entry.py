@@ -57,7 +57,7 @@ def _enter(
             install_in_spawned_child()
 
         if inheritance is not None:
-            from zrun.restart.edits import hooks
+            from zrun.restart.inputs import hooks
 
             hooks.install_in_spawned_child(pickle.loads(inheritance))  # noqa: S301
 

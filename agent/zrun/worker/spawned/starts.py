@@ -154,7 +154,7 @@ def install_preparation(patches: Patches, rank: RankContext) -> None:
         worker_start = _starting.worker
         inheritance = None
         if is_on("edited-files") and not rank.settings.observe:  # otherwise its layer must not be loaded
-            from zrun.restart.edits import hooks as edit_hooks
+            from zrun.restart.inputs import hooks as edit_hooks
 
             inheritance = edit_hooks.describe_for_child()
         is_followed = worker_start is not None or _starting.may_save or _starting.may_join or _starting.may_upload

@@ -20,7 +20,7 @@ from zrun.core.host.private_files import make_folder
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
-from zrun.restart.edits.hooks import edits_of
+from zrun.restart.inputs.hooks import edits_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.watch.steps.training import training_of

@@ -229,7 +229,7 @@ _PYTHON: Final = (
     Feature(
         "edited-files",
         modules=("os",),
-        installer="restart.edits.hooks:install",
+        installer="restart.inputs.hooks:install",
         without="an automatic restart runs edited files",
         hooks=_hooks(
             "exec open os.rename os.remove shutil.rmtree shutil.copyfile",
@@ -241,7 +241,7 @@ _PYTHON: Final = (
     Feature(
         "polled-files",
         modules=_OPTIMIZER,
-        installer="restart.edits.hooks:count_optimizers",
+        installer="restart.inputs.hooks:count_optimizers",
         without="an edit of a file that the loop polls from its first step stops a restart",
         hooks=(Hook("Optimizer.__init__", "Tells the next training from the next step"),),
         needs=("edited-files",),

@@ -18,8 +18,8 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
 from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
-from zrun.formats import named_files
-from zrun.formats.named_files import LAUNCH, READ, WRITTEN, size_of, take_sample
+from zrun.formats.inputs import samples as named_files
+from zrun.formats.inputs.samples import LAUNCH, READ, WRITTEN, size_of, take_sample
 from zrun.launch import finished_launches
 from zrun.launch.choice.records import MOST_NAMED, RunChoice
 from zrun.launch.repeats.saved_work import find_saved_work

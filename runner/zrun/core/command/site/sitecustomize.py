@@ -4,7 +4,7 @@
 lines run the user's own `sitecustomize`, if there is one, and then `_start`, which is the entry point.
 
 A process that reaches no launcher, and imports neither torch nor huggingface_hub, imports nothing more than it would
-have, unless it is below a rank's wrapper (restart/edits/wrappers.py). It may be any version of Python, so this file
+have, unless it is below a rank's wrapper (restart/inputs/wrappers.py). It may be any version of Python, so this file
 keeps to the syntax that all of them have, and it must never raise.
 """
 # ruff: noqa: ANN001, ANN002, ANN202, ANN204, PTH109, PTH110, PTH112, PTH118, PTH119, PTH120
@@ -159,7 +159,7 @@ def _start():
     else:
         _watch()
     if os.environ.get("ZRUN_INPUTS"):
-        _start_watching("zrun.restart.edits.wrappers")
+        _start_watching("zrun.restart.inputs.wrappers")
 
 
 # Step out of the way, so that importing `sitecustomize` again finds the next module of that name.

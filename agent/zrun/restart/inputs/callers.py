@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Final
 
-from zrun.restart.edits.selection import absolute
+from zrun.restart.inputs.selection import absolute
 from zrun.watch.process import own_modules
 
 _OPENERS: Final = ("zrun.", "torch._dynamo.", "pathlib")
 """The modules whose frames lie between the code that opens a file and the listener."""
 _HOOKS: Final = (
-    "zrun.restart.edits.",
+    "zrun.restart.inputs.",
     "zrun.watch.process.file_stream",
     "zrun.core.hooks.",
     "zrun.core.guard",

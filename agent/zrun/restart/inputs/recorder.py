@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host.storage_thread import StorageThread
-from zrun.restart.edits import record, versions
-from zrun.restart.edits.readings import Reading, Readings
-from zrun.restart.edits.record import Entry
-from zrun.restart.edits.selection import InputSelection, absolute
-from zrun.restart.edits.write_backs import WriteBacks
+from zrun.formats.inputs import record
+from zrun.formats.inputs.record import Entry
+from zrun.restart.inputs import versions
+from zrun.restart.inputs.readings import Reading, Readings
+from zrun.restart.inputs.selection import InputSelection, absolute
+from zrun.restart.inputs.write_backs import WriteBacks
 from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
 from zrun.watch.process import file_stream
 

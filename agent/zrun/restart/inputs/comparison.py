@@ -11,9 +11,10 @@ from functools import partial
 from pathlib import Path
 
 from zrun.core.storage import reads
-from zrun.restart.edits import record, versions
-from zrun.restart.edits.record import Entry
-from zrun.restart.edits.versions import InputVersion
+from zrun.formats.inputs import record
+from zrun.formats.inputs.record import Entry
+from zrun.restart.inputs import versions
+from zrun.restart.inputs.versions import InputVersion
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.storage import reads
-from zrun.restart.edits.selection import InputSelection, absolute
+from zrun.restart.inputs.selection import InputSelection, absolute
 from zrun.restart.source_record import MAX_SETTINGS_BYTES
 
 _SHELLS: Final = frozenset({"sh", "bash", "dash", "zsh", "ksh"})

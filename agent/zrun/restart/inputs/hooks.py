@@ -16,13 +16,14 @@ from zrun.core.hooks.patches import Patches, acquire, is_on
 from zrun.core.storage import reads
 from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
-from zrun.restart.edits import callers, record
-from zrun.restart.edits.comparison import InputChanges, find_changes
-from zrun.restart.edits.readings import Reading
-from zrun.restart.edits.record import Entry
-from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
-from zrun.restart.edits.selection import InputSelection, absolute
-from zrun.restart.edits.steps import Steps
+from zrun.formats.inputs import record
+from zrun.formats.inputs.record import Entry
+from zrun.restart.inputs import callers
+from zrun.restart.inputs.comparison import InputChanges, find_changes
+from zrun.restart.inputs.readings import Reading
+from zrun.restart.inputs.recorder import InputRecorder, ProcessOrigin
+from zrun.restart.inputs.selection import InputSelection, absolute
+from zrun.restart.inputs.steps import Steps
 from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation
 

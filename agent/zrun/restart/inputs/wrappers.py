@@ -18,10 +18,10 @@ from zrun.core.command import injection
 from zrun.core.guard import Guard
 from zrun.core.hooks import dynamo, patches
 from zrun.core.hooks.table import AFTER_STEP, FEATURES
-from zrun.restart.edits import hooks
-from zrun.restart.edits.recorder import InputRecorder, ProcessOrigin
-from zrun.restart.edits.selection import absolute
-from zrun.restart.edits.shell_scripts import find_shell_files
+from zrun.restart.inputs import hooks
+from zrun.restart.inputs.recorder import InputRecorder, ProcessOrigin
+from zrun.restart.inputs.selection import absolute
+from zrun.restart.inputs.shell_scripts import find_shell_files
 from zrun.watch.process import file_stream, own_modules
 from zrun.watch.process.import_hooks import when_imported
 
