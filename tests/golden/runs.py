@@ -43,8 +43,8 @@ _LEDGERS = "node-*/saved-work.jsonl"
 _RECORDS = (
     _LEDGERS,
     "audit/steps-of-attempt-*/*",
-    "audit/result-*",
-    "audit/sources-*.json",
+    "inputs.jsonl",
+    "node-*/inputs.jsonl",
     "audit/optimizer-settings.json",
     "command.json",
     "job-file.json",

@@ -10,7 +10,9 @@ from itertools import count
 from pathlib import Path
 from unittest import mock
 
-from zrun.core import env, sources
+from tests.support.input_record import record_result, record_sources
+
+from zrun.core import env
 from zrun.core.command.processes import close_launches
 from zrun.core.ipc.command_folder import CommandContext, CommandFolder
 from zrun.formats.script_saves.ledger import Ledger
@@ -101,7 +103,7 @@ class Project:
                 part.on_run_chosen(folder)
             self._act_as_ranks(folder, state, ["train.py", *reads], saves or f"model-{member}.pt")
             if row_in and state == "SUCCEEDED":
-                folder.result_flag(str(row_in)).write_text(str(row_in))
+                record_result(folder, row_in)
                 with row_in.open("a") as table:
                     table.write(f"{member}\n")
             if part:
@@ -110,8 +112,7 @@ class Project:
         return Outcome("resumed" if choice.folder else "new", owner, folder.job, command.spec)
 
     def _act_as_ranks(self, folder, state, reads, saves):
-        (record := sources.locate(folder.root, 0)).parent.mkdir(exist_ok=True)
-        record.write_text(json.dumps(sources.hash_files(reads)))
+        record_sources(folder, reads)
         if state == "SUCCEEDED":
             (model := self.workdir / saves).write_text(str(time.time()))
             folder.node("here").mkdir(exist_ok=True)

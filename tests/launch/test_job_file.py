@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 from tests.client.fake_slurm import fake_slurm
+from tests.support.input_record import record_sources
 
 from zrun.cli.commands.running import launch as launch_command
 from zrun.cli.main import main
-from zrun.core import sources
 from zrun.core.errors import Exit
 from zrun.formats import other_runs
 from zrun.launch.start import embedded
@@ -50,12 +50,9 @@ class Project:
             return Exit.FAILED
 
         self.folder.verdict_file.write_text(json.dumps({"state": self.state, "attempts": [{"attempt": 1}]}))
-        record = sources.hash_files(json.loads(self.folder.spec_json.read_text())["run"])
         if self.output:
             Path(self.output).mkdir(parents=True, exist_ok=True)
-            record[str(Path(self.output).absolute())] = sources.OUTPUT
-        self.folder.resume_audit_dir.mkdir(exist_ok=True)
-        sources.locate(self.folder.root, 0).write_text(json.dumps(record))
+        record_sources(self.folder, json.loads(self.folder.spec_json.read_text())["run"], self.output)
         return 0
 
 

@@ -7,8 +7,8 @@ import shutil
 import pytest
 from msgspec.structs import replace
 from tests.support.failing_lookups import fail_folder
+from tests.support.input_record import record_result, record_sources
 
-from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.core.moves import Move
 from zrun.core.run_dir import RunFolder
@@ -16,6 +16,7 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import moved_runs, runs
 from zrun.launch.same_command import Command
 from zrun.launch.start.continued import prepare_resume
+from zrun.migrations.input_records import read_inputs
 from zrun.spec.job import Checkpoint, JobSpec, spec_to_dict
 
 
@@ -33,9 +34,7 @@ def leave_run(project, checkpoints="checkpoints", runs_dir=None):
     Command(folder.root.parent, spec).record(folder)
     folder.verdict_file.write_text(json.dumps({"state": "PREEMPTED"}))
     folder.events.write_text(json.dumps({"event": "Submitted", "run_dir": str(folder.root)}))
-    folder.resume_audit_dir.mkdir()
-    files = sources.hash_files([project / "train.py"]) | {str(project / "out"): sources.OUTPUT}
-    sources.locate(folder.root, 0).write_text(json.dumps(files))
+    record_sources(folder, [project / "train.py"], project / "out")
     folder.node("a").mkdir()
     for path in (project / "out/last.pt", project.parent / "results/last.pt"):
         Ledger(folder.node("a"), 1, 0).append("saved", path=str(path))
@@ -69,7 +68,9 @@ def test_the_same_command_continues_in_the_new_place(tmp_path, carry):
     old = tmp_path / "old"
     new = tmp_path / "new"
     original = leave_run(old)
-    original.result_flag(str(old / "log.txt")).write_text(str(old / "log.txt"))
+    original.resume_audit_dir.mkdir()
+    (original.resume_audit_dir / "result-0a9740f1").write_text(str(old / "log.txt"))  # as release 0.11.0 wrote it
+    record_result(original, old / "scores.csv")
     carry(old, new)
     before = contents_of(old)
 
@@ -77,8 +78,8 @@ def test_the_same_command_continues_in_the_new_place(tmp_path, carry):
     assert folder == RunFolder(new / "runs" / original.job)
     prepare_resume(folder, spec_to_dict(job_in(new)), {})
     assert saves_of(folder) == [str(new / "out/last.pt"), str(tmp_path / "results/last.pt")]
-    assert folder.result_flag(str(new / "log.txt")).exists()
-    assert list(sources.read(sources.locate(folder.root, 0))) == [str(new / "train.py"), str(new / "out")]
+    assert read_inputs(folder).results == {str(new / "log.txt"), str(new / "scores.csv")}
+    assert read_inputs(folder).paths == [str(new / "train.py"), str(new / "out")]
     assert json.loads(folder.resume_request.read_text())["moved"] == {"old": str(old), "new": str(new)}
     assert moved_runs.find_move(folder) is None
     assert contents_of(old) == before

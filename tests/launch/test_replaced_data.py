@@ -7,8 +7,8 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.formats.inputs import record
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import runs
@@ -17,22 +17,23 @@ from zrun.launch.repeats import replaced_data
 from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
-from zrun.restart import named_files
+from zrun.migrations.input_records import read_inputs
+from zrun.restart.inputs.hooks import select_inputs
+from zrun.restart.inputs.launch_notes import LaunchNotes
+from zrun.restart.inputs.recorder import InputRecorder, ProcessOrigin
 from zrun.spec.job import JobSpec, spec_to_dict
-from zrun.watch.process.file_events import FileEvent, Operation
 
 SIZE = 3 << 20
 
 
 class Project:
-    def __init__(self, root, monkeypatch):
+    def __init__(self, root):
         self.runs = root / "runs"
         self.runs.mkdir()
         self.data = root / "data.bin"
         self.data.write_bytes(b"a" * SIZE)
         os.utime(self.data, (1, 1))
         self.spec = JobSpec("train", ["train.py", "--data=data.bin"], workdir=str(root))
-        self._monkeypatch = monkeypatch
 
     def launch(self, kind=Command, *, opens=os.O_RDONLY, meanwhile=lambda: None, **options):
         """Return the choice. Its job `opens` the file with these flags, and is preempted."""
@@ -41,13 +42,12 @@ class Project:
         self.folder = folder = choice.folder or runs.make_folder(self.runs, "train")
         runs.write_job(folder, spec_to_dict(self.spec), "", origin.slurm)
         origin.record(folder, **({} if kind is Command else {"is_new": choice.folder is None}))
-        with self._monkeypatch.context() as rank:
-            rank.setenv(env.RUN_DIR, str(folder.root))
-            rank.setattr(named_files, "_awaited", {})
-            named_files.watch(self.spec.run)
-            meanwhile()
-            if opens is not None:
-                named_files._note_use(FileEvent(Operation.READ, "./data.bin", opens))
+        folder.node("a").mkdir(exist_ok=True)
+        recorder = InputRecorder(ProcessOrigin(str(folder.node("a")), 0, 1, 1, 0), select_inputs(self.spec.run))
+        notes = LaunchNotes(recorder, read_inputs(folder), self.spec.run)
+        meanwhile()
+        if opens is not None:
+            notes.note_use("./data.bin", is_write=opens != os.O_RDONLY)
         folder.verdict_file.write_text(json.dumps({"state": "PREEMPTED", "script_checkpoint": {"step": 1}}))
         return choice
 
@@ -65,7 +65,7 @@ class Project:
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(slurm_job, "describe", lambda *_, **__: {})
-    return Project(tmp_path, monkeypatch)
+    return Project(tmp_path)
 
 
 def test_a_copy_with_a_new_time_is_no_change(project):
@@ -84,7 +84,6 @@ def test_a_file_that_the_job_writes_is_no_data(project):
 def test_a_checkpoint_that_the_job_has_read_and_saved_is_no_data(project):
     project.launch()
     project.rewrite()
-    project.folder.node("a").mkdir()
     Ledger(project.folder.node("a"), 1, 0).append("written", path=str(project.data), kind=Kind.STATE, setup=False)
     assert project.resumes_silently()
 
@@ -110,7 +109,7 @@ def test_a_file_that_the_command_has_just_written_is_no_change(project):
 
 def test_a_run_without_the_record_resumes_as_before(project):
     project.launch()
-    shutil.rmtree(project.folder.resume_audit_dir)
+    (project.folder.root / record.NAME).unlink()
     project.rewrite()
     assert project.resumes_silently()
 

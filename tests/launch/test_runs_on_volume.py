@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from tests.support.input_record import record_sources
 
-from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.formats.checkpoint.manifest import Manifest
 from zrun.launch import runs, runs_on_volume
@@ -97,8 +97,7 @@ def test_whatever_was_adopted_resumes_even_with_a_patched_image(container, tmp_p
     folder = container.leave_run(state)
     script = tmp_path / "train.py"
     script.write_text("old")
-    (record := sources.locate(folder.root, 0)).parent.mkdir()
-    record.write_text(json.dumps(sources.hash_files([script])))
+    record_sources(folder, [script])
     script.write_text("patched")
 
     choice = container.choose(named=named)

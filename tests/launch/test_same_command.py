@@ -5,8 +5,8 @@ import os
 
 import pytest
 from msgspec.structs import replace
+from tests.support.input_record import record_sources
 
-from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.core.resume_advice import for_torchrun_form
 from zrun.formats.script_saves import output_folders
@@ -106,8 +106,7 @@ def test_an_output_folder_that_zrun_has_renamed_was_not_deleted(launch, tmp_path
     first = launch("PREEMPTED")
     output = tmp_path / "out"
     output.mkdir()
-    (record := sources.locate(first.root, 0)).parent.mkdir()
-    record.write_text(json.dumps({str(output): sources.OUTPUT}))
+    record_sources(first, output=output)
     first.node("a").mkdir()
     assert output_folders.set_aside(output, Ledger(first.node("a"), 3, 0))
     assert Command(tmp_path, SPEC).choose().folder == first
@@ -119,8 +118,7 @@ def test_a_changed_job_continues_only_on_request_or_in_a_requeue(launch, tmp_pat
     settings = tmp_path / "settings.json"
     settings.write_text("1")
     output = {"out": tmp_path / "out", "elsewhere": "/scratch/of/a/node"}.get(change.split()[0], tmp_path)
-    (record := sources.locate(first.root, 0)).parent.mkdir()
-    record.write_text(json.dumps(sources.hash_files([settings]) | {str(output): sources.OUTPUT}))
+    record_sources(first, [settings], output)
     settings.write_text("2" if "edited" in change else "1")
     for options in ({"resume": ""}, {"slurm": SlurmJob("7", 1)}):
         assert Command(tmp_path, SPEC, **options).choose().folder == first

@@ -4,6 +4,7 @@ import os
 import runpy
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -28,6 +29,7 @@ class Job:
         self.root = root
         self.steps = []
         self.warnings = []
+        self.reported_edits = []
         self._monkeypatch = monkeypatch
 
     def start(self, attempt=1, *arguments, requested=1, node="a", place=0, **settings):
@@ -38,13 +40,20 @@ class Job:
         self._monkeypatch.setenv(env.ATTEMPT_DIR, str(folder))
         self._monkeypatch.setenv("GROUP_RANK", str(place))
         rank = RankContext(place, 1, attempt, RankSettings(requested_attempt=requested, **settings))
-        rank.heartbeat = SimpleNamespace(completed_step=self.steps.__len__)
+        rank.heartbeat = SimpleNamespace(completed_step=self.steps.__len__, has_flag=lambda _: False)
         rank.warn = self.warnings.append
+        rank.report_risk = partial(self._report_risk, rank.report_risk)
         hooks.steps.rank = rank
         edits = hooks.edits_of(rank)
         edits.check()
         edits.begin(["train.py", *arguments])
         return edits
+
+    def _report_risk(self, report, code, what, hint):
+        if code == results.Risk.CODE_CHANGED.value:
+            self.reported_edits.append(what)
+        else:
+            report(code, what, hint)
 
     def outside(self):
         hooks._listeners.clear()
@@ -70,6 +79,7 @@ def job(tmp_path, monkeypatch, install):
     monkeypatch.setattr(reads, "PAUSE_S", 0)
     monkeypatch.setattr(hooks.steps, "rank", None)
     monkeypatch.setattr(hooks.steps, "optimizers", 0)
+    monkeypatch.setattr(hooks, "_edited", [])
     make("train.py", "model.py", "settings.yaml")
     install(RankContext(0, 1, 1, RankSettings()), "edited-files")
     yield Job(tmp_path, monkeypatch)

@@ -9,26 +9,12 @@ from tests.restart.edited_jobs import job
 from tests.support.restart.opened_files import list_opened_files
 from tests.worker.hooked import install
 
-from zrun.core import sources as digests
 from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.inputs import record
-from zrun.restart import sources
-from zrun.restart.inputs import hooks
 from zrun.restart.set_up_files.stale_reads import StaleReads
 
 __all__ = ["install", "job"]
 pytestmark = pytest.mark.timeout(60)
-
-
-@pytest.fixture
-def rank_sources(job, install, monkeypatch):
-    """A first rank's two records of its files."""
-    job.start()
-    install(hooks.steps.rank, "settings-files")
-    rank_sources = sources.Sources(digests.locate(job.root / "run", 0))
-    monkeypatch.setattr(sources, "_on_first_rank", [rank_sources])
-    monkeypatch.setattr(sources, "_on_any_rank", [rank_sources])
-    return rank_sources
 
 
 def import_from_bytecode(name):
@@ -40,7 +26,8 @@ def list_inputs(job):
     return {Path(entry["file"]).name for entry in record.read_all(job.root / "run") if entry["event"] == record.READ}
 
 
-def test_an_import_does_not_wait_for_a_write_that_it_blocks(job, rank_sources, monkeypatch):
+def test_an_import_does_not_wait_for_a_write_that_it_blocks(job, monkeypatch):
+    job.start()
     left_waiting = []
     post = StorageThread.post
 
@@ -55,29 +42,29 @@ def test_an_import_does_not_wait_for_a_write_that_it_blocks(job, rank_sources, m
     assert "model.py" in list_inputs(job)
 
 
-def test_an_import_and_the_watcher_do_not_deadlock(job, rank_sources, monkeypatch):
+def test_an_import_and_a_read_in_another_thread_do_not_deadlock(job, monkeypatch):
+    job.start()
     read_bytes = Path.read_bytes
     threads = [
         threading.Thread(target=import_from_bytecode, args=["model.py"], daemon=True),
-        threading.Thread(target=rank_sources.add, args=[[str(Path("train.py").absolute())]], daemon=True),
+        threading.Thread(target=Path("settings.yaml").read_text, daemon=True),
     ]
 
-    def read_while_the_watcher_waits(path):
+    def read_while_the_other_waits(path):
         if path.name == "model.py" and threads[1].ident is None:
             threads[1].start()
             threads[1].join(0.2)
         return read_bytes(path)
 
-    monkeypatch.setattr(Path, "read_bytes", read_while_the_watcher_waits)
+    monkeypatch.setattr(Path, "read_bytes", read_while_the_other_waits)
     threads[0].start()
     for thread in threads:
         thread.join(10)
     job.outside()
-    monkeypatch.setattr(sources, "_on_any_rank", [])
 
     assert not any(thread.is_alive() for thread in threads)
     assert "model.py" in list_inputs(job)
-    assert str(Path("train.py").absolute()) in digests.read(digests.locate(job.root / "run", 0))
+    assert "settings.yaml" in list_inputs(job)
 
 
 def test_the_check_for_stale_reads_runs_no_listener_under_its_lock(tmp_path):

@@ -74,7 +74,9 @@ def test_a_file_of_progress_is_not_followed_for_long(job):
         poll()
     job.restarts()
     entries = record.read_all(job.root / "run")
-    assert sum(entry.get("file", "").endswith(FILE.name) for entry in entries) <= 2 * MOST_WRITES + 2
+    events = [entry["event"] for entry in entries if entry.get("file", "").endswith(FILE.name)]
+    events.remove(record.RESULT)  # which a later launch needs, once
+    assert len(events) <= 2 * MOST_WRITES + 2
 
 
 def test_a_file_that_the_job_has_made_is_no_settings_file(job):

@@ -13,7 +13,6 @@ import zrun.watch
 from zrun.core.hooks import patches
 from zrun.core.hooks.table import FEATURES
 from zrun.core.storage import reads
-from zrun.restart import sources
 from zrun.worker.startup.import_record import ImportRecorder
 
 _MODULES = {
@@ -48,7 +47,6 @@ def main():
     shorten_search_for_hooks()
     importlib.import_module("zrun.state.memory.cadence")._MIRROR_S = 0.0  # each step may get a snapshot
 
-    # These two record the script's modules. They save no work, and write at times that differ from run to run.
-    sources.watch = lambda *_: None
+    # It records the script's modules. It saves no work, and writes at times that differ from run to run.
     ImportRecorder.poll = lambda *_: None
     fork_server.serve(socket.socket(fileno=int(sys.argv[1])))()

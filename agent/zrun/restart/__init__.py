@@ -12,11 +12,10 @@ destroying them, hands the newest complete one to the next attempt, and checks t
     trackers/        continues the runs of W&B, MLflow and TensorBoard
     loader_signals/  keeps a scheduler's SIGTERM from a loader's workers, so that the ranks reach their save
     set_up_files/    keeps a restarted rank from using what rank 0 has published for an earlier attempt
-    edits/           keeps an automatic restart from running files that were edited while the job ran
+    inputs/          records the files that the job uses, and keeps an automatic restart from running edited ones
     drill/           a rank's part in `zrun drill`
     bad_samples.py   reads another sample in the place of one that keeps raising; substitutes.py chooses it
     losses.py        applies `data.on_bad_loss`
-    sources.py       reports edits, and keeps the digests by which a command finds its run, with source_record.py
 
 It builds on zrun.watch. Without it, a restart runs the script from its first line, with its own arguments.
 """
@@ -33,7 +32,6 @@ if TYPE_CHECKING:
 
 def install(rank: "RankContext") -> None:
     """Take part in the script's start and end. The hook table installs the rest."""
-    from zrun.restart import named_files, sources
     from zrun.restart.inputs.hooks import edits_of
     from zrun.restart.script_saves import hooks, restart_args, room
     from zrun.watch.process.import_hooks import when_imported
@@ -46,9 +44,7 @@ def install(rank: "RankContext") -> None:
         # After the instrumentation of torch, because a fault is injected by the step's number.
         script.start_callbacks.append(lambda _: when_imported("torch", partial(_arm_drill, rank)))
     script.prepare_callbacks.append(edits_of(rank).check)
-    script.start_callbacks.append(partial(sources.watch, rank))
-    script.start_callbacks.append(named_files.watch)
-    script.start_callbacks.append(edits_of(rank).begin)  # last, since the others read files too
+    script.start_callbacks.append(edits_of(rank).begin)
     script.workers_have_stepped = hooks.workers_have_stepped
     script.replace_error = hooks.refusal  # for a restarted script that declines to train
     script.error_callbacks.append(room.make_room)  # frees zrun's disk space if the script has run out of it

@@ -1,7 +1,5 @@
 """The paths in a run directory. This module does no I/O."""
 
-import os
-import zlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -78,14 +76,6 @@ class RunFolder:
     def resume_audit_dir(self) -> Path:
         """The ranks' records for checking a resume."""
         return self.root / "audit"
-
-    def result_flag(self, file: str) -> Path:
-        """The flag file which says that a rank has written `file`. It contains the path of `file`.
-
-        A resume checks whether the user has edited the files that the script reads. It skips the marked ones, because
-        the job has changed those itself.
-        """
-        return self.resume_audit_dir / f"result-{zlib.crc32(os.fsencode(file)):08x}"
 
     def step_records(self, attempt: int) -> Path:
         """What the ranks have measured in the steps that a resume may repeat."""

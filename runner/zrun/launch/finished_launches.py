@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Final
 
 from zrun.client.stored import read_spec, read_state, read_verdict
-from zrun.core import sources
 from zrun.core.errors import Exit
 from zrun.core.host.private_files import append_lines
 from zrun.core.host.procfs import read_or_empty
@@ -30,6 +29,7 @@ from zrun.formats.script_saves import history
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import launch_record
 from zrun.launch.launch_record import LaunchRecord
+from zrun.migrations.input_records import read_inputs
 from zrun.spec.identity.values import Identity
 
 _SKIPS_FILE: Final = "passed-over"
@@ -142,12 +142,9 @@ def saved_files(folder: RunFolder) -> list[str]:
     """List what the ranks have saved: the script's own checkpoints, a framework's output, and a Session's last save."""
     files = {str(path) for path in _written(folder)}
 
-    # Rank 0 lists the training's source files with their digests. A framework's output folder is in that list too,
-    # with the marker OUTPUT in the place of a digest.
-    recorded = sources.read(sources.locate(folder.root, 0))
-    for output in (Path(file) for file, digest in recorded.items() if digest == sources.OUTPUT):
-        files.add(str(output))
-        files.update(islice(_files_below(output, skipping=folder.root.parent), _MOST_OUTPUT_FILES))
+    if output := read_inputs(folder).output:
+        files.add(output)
+        files.update(islice(_files_below(Path(output), skipping=folder.root.parent), _MOST_OUTPUT_FILES))
 
     # zrun's newest checkpoint counts only if nothing else was saved, and if it is not in an object store.
     newest = read_verdict(folder)["checkpoints"][-1:]

@@ -23,6 +23,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.formats.logs import files as logs
 from zrun.launch.streams.layout import NAMES
+from zrun.migrations.input_records import read_inputs
 
 _END_BYTES: Final = 1 << 16
 
@@ -30,21 +31,12 @@ _END_BYTES: Final = 1 << 16
 def describe_results(folder: RunFolder) -> dict[str, tuple[int, str]]:
     """Return the size of each file that the ranks have written, and a digest of its end."""
     results = {}
-    for file in _marked_results(folder):
+    for file in sorted(read_inputs(folder).results):
         with suppress(OSError):
             if reads.is_file(Path(file)):
                 size = Path(file).stat().st_size
                 results[file] = (size, _digest_before(file, size))
     return results
-
-
-def _marked_results(folder: RunFolder) -> list[str]:
-    """Return the paths of the files that the ranks have written.
-
-    For each, a rank has left a flag file with its path. The empty ones of release 0.4.0 are skipped.
-    """
-    flags = reads.glob(folder.result_flag("").parent, "result-*")
-    return sorted(filter(None, map(procfs.read_or_empty, flags)))
 
 
 def lost_results(results: dict[str, tuple[int, str]]) -> list[str]:

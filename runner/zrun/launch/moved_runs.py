@@ -12,18 +12,25 @@ from typing import Any, Final
 
 from zrun.client.stored import read_spec
 from zrun.client.unlisted_runs import is_same_folder
-from zrun.core import sources
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files
-from zrun.core.host.procfs import list_or_empty, read_or_empty
+from zrun.core.host.procfs import read_or_empty
 from zrun.core.lenient_json import parse_objects
 from zrun.core.moves import Move, possible_moves
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
 from zrun.core.storage import reads
 from zrun.launch import skim
+from zrun.migrations.input_records import read_inputs
 
-_RECORDS: Final = ("node-*/saved-work.jsonl", "node-*/inputs.jsonl", "audit/**/*.json", "launch-*.json", "verdict.json")
+_RECORDS: Final = (
+    "node-*/saved-work.jsonl",
+    "inputs.jsonl",
+    "node-*/inputs.jsonl",
+    "audit/**/*.json",
+    "launch-*.json",
+    "verdict.json",
+)
 """The files whose paths decide what a resume reads, compares, moves aside or deletes."""
 _PLACE: Final = "moved-to"
 """The file that has the run's path, once the records have been rewritten for another one than it began with."""
@@ -77,7 +84,6 @@ def settle(folder: RunFolder, spec: dict[str, Any]) -> Move | None:
         if is_copy:  # these name the original's processes
             folder.supervisor_state.unlink(missing_ok=True)
             folder.coordinator_address_file.unlink(missing_ok=True)
-        _move_result_flags(folder, move)
         for pattern in _RECORDS:
             for file in reads.glob(folder.root, pattern):
                 _rewrite_lines(file, move)
@@ -117,7 +123,7 @@ def _has_code(folder: RunFolder, move: Move) -> bool:
     """Whether the counterpart of the run's working directory has the script, or another file that the job has read."""
     stored = read_spec(folder)
     workdir = Path(stored["workdir"])
-    files = [workdir / word for word in (*stored["run"], *sources.read(sources.locate(folder.root, 0)))]
+    files = [workdir / word for word in (*stored["run"], *read_inputs(folder).paths)]
     # `os.path.isfile` also accepts a word that is too long for a path.
     return any(os.path.isfile(move.apply(str(file))) for file in files if file.is_relative_to(workdir))  # noqa: PTH113
 
@@ -133,14 +139,6 @@ def _check_separate_checkpoints(copy: RunFolder, original: RunFolder, spec: dict
             f"{copy.root} is a copy of {original.root}, and would overwrite that run's checkpoints in {directory}",
             "copy them too, and name the copy in checkpoint.dir; or delete the original run directory",
         )
-
-
-def _move_result_flags(folder: RunFolder, move: Move) -> None:
-    """Each of these flags is named after the path that it holds."""
-    for flag in list_or_empty(folder.resume_audit_dir):
-        if flag.name.startswith("result-") and (file := read_or_empty(flag)) != (new_file := move.apply(file)):
-            atomic_files.write_bytes(folder.result_flag(new_file), os.fsencode(new_file))
-            flag.unlink()
 
 
 def _rewrite_lines(file: Path, move: Move) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zrun.client.registry import state_folder
 from zrun.client.stored import read_spec
-from zrun.core import env, sources, split_runs
+from zrun.core import env, split_runs
 from zrun.core.errors import UsageError
 from zrun.core.host import atomic_files, locks, private_files
 from zrun.core.host.file_system import is_network
@@ -20,9 +20,11 @@ from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
+from zrun.formats.inputs.summary import hash_changed
 from zrun.launch import moved_runs, skim
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
+from zrun.migrations.input_records import read_inputs
 
 ONCE_FILE: Final = "launched-for"
 """The file in a run directory that holds the key of `zrun launch --once KEY`."""
@@ -164,12 +166,9 @@ def check_secrets(names: list[str]) -> None:
 
 def edited_sources(folder: RunFolder) -> list[str]:
     """List the modules and settings files that differ from those that the run has read."""
-    # Rank 0 has recorded a digest of each file that it read.
-    recorded = sources.read(sources.locate(folder.root, 0))
-    # A file that a rank has written itself is marked as a result. Its change is no edit.
-    inputs = {file: digest for file, digest in recorded.items() if not reads.exists(folder.result_flag(file))}
-    inputs = moved_runs.translate(folder, inputs)
-    return sources.find_edited_files(inputs, sources.hash_files(inputs))
+    digests = moved_runs.translate(folder, read_inputs(folder).unwritten_sources)
+    # A missing file was temporary, or the script will fail without it.
+    return [file for file, digest in hash_changed(digests).items() if digest is not None]
 
 
 def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:
@@ -177,7 +176,7 @@ def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:
     if not names:
         return set()
     mention = re.compile(rf"\b({'|'.join(map(re.escape, names))})\b")
-    files = sources.read(sources.locate(folder.root, 0))
+    files = read_inputs(folder).sources
     return {name for file in files for name in mention.findall(read_or_empty(Path(file)))}
 
 

@@ -12,5 +12,6 @@ its files. The decisions do not import this package. A rank's saved state is con
     job_yaml.py        a run's own job.yaml
     timings.py         learned.json
     series.py          series.json
+    input_records.py   the sources, results and named files in RUN/audit up to 0.11.0, which a resume also stores
     launch_records.py  command.json and launch-*.json up to 0.4.0, which are digests, and so can only be compared
 """

@@ -24,9 +24,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zrun.core import env, sources
+from zrun.core import env
 from zrun.core.ipc.command_folder import CommandContext
 from zrun.core.run_dir import RunFolder
+from zrun.migrations.input_records import read_inputs
 from zrun.migrations.spec import read_stored_spec
 from zrun.spec.identity.invocation import Invocation, settings_of, which_copy
 from zrun.spec.identity.values import Differences, Value, digest
@@ -139,7 +140,7 @@ def _read_old_launch(folder: RunFolder, spec: JobSpec, now: Invocation, old_comm
     directory = read_stored_spec(folder).get("checkpoint", {}).get("dir", Checkpoint().dir)
     spec = msgspec.structs.replace(spec, checkpoint=msgspec.structs.replace(spec.checkpoint, dir=directory))
     # A word may name a settings file, so the comparison needs the digests of the files that the old rank 0 has read.
-    read_digests = sources.read(sources.locate(folder.root, 0)).values()
+    read_digests = read_inputs(folder).sources.values()
     return _OldLaunch(launch, spec, compare_words(launch.words, now.own_words, read_digests))
 
 

@@ -4,7 +4,6 @@ import copy
 import io
 import logging
 import random
-import sys
 import types
 from functools import partial
 
@@ -21,7 +20,6 @@ from torch.utils.data import Subset, WeightedRandomSampler
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart.sources import Sources
 from zrun.restart.verify import loop_measures
 from zrun.watch.rank import context
 from zrun.worker import Loader, Session
@@ -310,20 +308,6 @@ def test_an_error_in_a_check_costs_one_warning(attempt, monkeypatch, target):
     (warning,) = attempt(script.step, **script.objects)
     assert "was disabled after an error (ZeroDivisionError" in warning
     assert script.net.calls == 6
-
-
-def test_edits_to_imported_user_modules_are_found(tmp_path, monkeypatch):
-    (tmp_path / "site-packages").mkdir()
-    files = [tmp_path / name for name in ("edited.py", "touched.py", "generated.py", "site-packages/library.py")]
-    for file in files:
-        file.write_text("x = 1")
-        monkeypatch.setitem(sys.modules, file.stem, types.ModuleType(file.stem))
-        sys.modules[file.stem].__file__ = str(file)
-    Sources(tmp_path / "record.json").poll(True)
-    for file, text in zip(files, ["x = 2", "x = 1", "", "x = 2"], strict=True):
-        file.write_text(text)
-    files[2].unlink()
-    assert Sources(tmp_path / "record.json").detect_edited_files() == [str(files[0])]
 
 
 def stock_training(attempt, model, loss, make_optimizer=torch.optim.AdamW, until=None):

@@ -14,7 +14,7 @@ from zrun.capture.script.nest import Nest
 from zrun.capture.variables.graph import Node
 from zrun.capture.variables.views.view import Kind
 from zrun.core.strings.formatting import format_list
-from zrun.restart import sources
+from zrun.restart.inputs.hooks import was_edited
 from zrun.watch.rank.context import RankContext
 
 _SETTINGS_CLASSES: Final = ("Namespace", "Config", "Arguments", "Args", "Dataset")
@@ -75,7 +75,7 @@ def warn(rank: RankContext, paths: list[str], edited_files: list[str]) -> None:
         names = format_list(paths, 8)
         rank.warn(f"the resume gives {names} their saved values, and not those of the set-up. {_HINT}")
     # `sources` also notices the edit of a file of settings, such as config.yaml, but does not name it here.
-    if (edited_files or sources.was_edited()) and rank.rank == 0:
+    if (edited_files or was_edited()) and rank.rank == 0:
         files = format_list(edited_files, 3) if edited_files else "a file of settings"
         effect = "the resume gives all variables and optimizer settings their saved values"
         rank.warn(f"{files} was edited, but {effect}. {_HINT}")

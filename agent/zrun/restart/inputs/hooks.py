@@ -4,6 +4,7 @@ import os
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,8 +19,10 @@ from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
 from zrun.formats.inputs import record
 from zrun.formats.inputs.record import Entry
+from zrun.formats.inputs.summary import InputSummary, hash_changed, summarize
 from zrun.restart.inputs import callers
 from zrun.restart.inputs.comparison import InputChanges, find_changes
+from zrun.restart.inputs.launch_notes import LaunchNotes
 from zrun.restart.inputs.readings import Reading
 from zrun.restart.inputs.recorder import InputRecorder, ProcessOrigin
 from zrun.restart.inputs.selection import InputSelection, absolute
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
     from zrun.watch.rank.context import RankContext
 
 _FEATURE: Final = "edited-files"
-ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
+_ARGUMENT_SUFFIXES: Final = (".py", ".yaml", ".yml", ".toml", ".gin")
 """Such a file on the command line is an input, whether or not Python opens it."""
 _COPIERS: Final = frozenset({"shutil", "tarfile", "zipfile", "wandb.sdk.lib.hashutil"})
 """The modules that open a file only to copy, archive or upload it."""
@@ -62,8 +65,10 @@ class Listener(threading.local):
 
     _is_busy = False
 
-    def __init__(self, recorder: InputRecorder, *, reads_settings: bool) -> None:
+    def __init__(self, recorder: InputRecorder, *, reads_settings: bool, notes: LaunchNotes | None = None) -> None:
         self.recorder = recorder
+        self.notes = notes
+        """None in a process that is neither a rank nor forked from one."""
         self.reads_settings = reads_settings
 
     def on_event(self, event: FileEvent) -> None:
@@ -78,6 +83,9 @@ class Listener(threading.local):
     def _pass_on(self, event: FileEvent) -> None:
         recorder = self.recorder
         name = str(event.name)
+        if event.written_name and self.notes and self.reads_settings and recorder.origin.rank is not None:
+            self.notes.note_written(event.written_name)
+
         if event.operation is Operation.EXECUTE:
             recorder.note_executed(name)
         elif name.startswith(recorder.origin.node_dir):
@@ -122,6 +130,8 @@ class Listener(threading.local):
 
 _listeners: list[Listener] = []
 """Holds this process's listener, once its script has begun."""
+_edited: list[str] = []
+"""On a node's first rank, the files that have changed since the previous attempt."""
 
 
 def install(patches: Patches, rank: "RankContext | None") -> None:
@@ -130,6 +140,20 @@ def install(patches: Patches, rank: "RankContext | None") -> None:
     def on_event(event: FileEvent) -> None:
         if _listeners:
             _listeners[0].on_event(event)
+
+    file_stream.subscribe(patches, on_event)
+
+
+def install_for_settings(patches: Patches, rank: "RankContext") -> None:
+    """Launches need the record even if restarts do not look for edits."""
+    if not is_on(_FEATURE):
+        install(patches, rank)
+
+
+def install_for_named_files(patches: Patches, _rank: "RankContext") -> None:
+    def on_event(event: FileEvent) -> None:
+        if _listeners and (notes := _listeners[0].notes):
+            notes.note_use(event.written_name or str(event.name), is_write=bool(event.written_name))
 
     file_stream.subscribe(patches, on_event)
 
@@ -152,6 +176,17 @@ def finish_write_backs(_at_boundary: bool = True) -> None:
         _listeners[0].recorder.finish_write_backs()
 
 
+def writes_to(folder: Path) -> None:
+    """Record the output folder of the current training."""
+    if _listeners and (notes := _listeners[0].notes):
+        notes.note_output(folder)
+
+
+def was_edited() -> bool:
+    """Whether the script or its settings differ from the previous attempt's. Only a node's first rank knows."""
+    return bool(_edited)
+
+
 def current_listener() -> Listener | None:
     return _listeners[0] if _listeners else None
 
@@ -162,7 +197,11 @@ def describe_for_child() -> Inheritance | None:
     listener = _listeners[0]
     selection = listener.recorder.selection
     return Inheritance(
-        listener.recorder.origin, selection.named, selection.roots, steps.is_set_up(), listener.reads_settings
+        listener.recorder.origin.for_child(),
+        selection.named,
+        selection.roots,
+        steps.is_set_up(),
+        listener.reads_settings,
     )
 
 
@@ -190,16 +229,16 @@ class Edits:
         self._entries: list[Entry] = []
 
     @property
-    def _is_on(self) -> bool:
+    def _has_record(self) -> bool:
         has_place = bool(env.get(env.RUN_DIR) and env.get(env.ATTEMPT_DIR))  # the record lies in the run directory
-        return has_place and self._rank.heartbeat is not None and is_on(_FEATURE)
+        return has_place and self._rank.heartbeat is not None
 
     def check(self, _arguments: Sequence[str] = ()) -> None:
         """End an automatic restart whose inputs have changed. Call before the script is even opened."""
         from zrun.restart.verify.results import end_job  # a spawned worker has no need of it
 
         rank = self._rank
-        if not self._is_on or rank.attempt <= 1:
+        if not self._has_record or not is_on(_FEATURE) or rank.attempt <= 1:
             return
         must_be_equal = False
         with Guard("the search for edited files", rank.warn):
@@ -221,7 +260,7 @@ class Edits:
         node_dir = Path(origin.node_dir)
         self.changes = None
         try:
-            self._entries = reads.retry(partial(record.read_all, node_dir.parent))
+            self._entries = reads.retry(partial(record.read_all, origin.run_dir))
         except OSError as error:
             self._rank.warn(f"zrun could not look for edited files: {error}")
             return False
@@ -247,17 +286,45 @@ class Edits:
         return sorted({*now, *(file for start in starts for file in start["edited"])})
 
     def begin(self, arguments: Sequence[str]) -> None:
-        """Start recording. Call just before the script runs."""
-        if not self._is_on:
+        """Report the edits with which this attempt begins, and start recording. Call just before the script runs."""
+        if not self._has_record:
             return
+        earlier = self._summarize_record()
+        changed_sources = hash_changed(earlier.sources) if self._rank.rank == 0 else {}
+        if env.of_rank("LOCAL_RANK", "0") == "0":
+            self._report([file for file, digest in changed_sources.items() if digest and file not in earlier.results])
+
         recorder = InputRecorder(self._locate(), select_inputs(arguments))
         recorder.learn(self._entries)
         recorder.add(record.STARTED, at=time.time(), edited=self.changes.files if self.changes else [])
+        if changed_sources or (earlier.output and self._rank.rank == 0):
+            recorder.add(record.HASHED, digests=changed_sources)
         record_arguments(recorder, arguments)
         self._rank.join_listeners.insert(0, lambda: recorder.move_to(self._locate()))
         self._rank.pollers.append(finish_write_backs)
         steps.has_stepped = False
-        _listeners[:] = [Listener(recorder, reads_settings=is_on("settings-files"))]
+        notes = LaunchNotes(recorder, earlier, arguments)
+        _listeners[:] = [Listener(recorder, reads_settings=is_on("settings-files"), notes=notes)]
+
+    def _summarize_record(self) -> InputSummary:
+        if not self._entries:
+            run_dir = self._locate().run_dir
+            with suppress(OSError):
+                # Before the first attempt, only the launch has written.
+                self._entries = record.read_all(run_dir) if self._rank.attempt > 1 else record.read_from(run_dir, 0)[0]
+        return summarize(self._entries)
+
+    def _report(self, changed_sources: list[str]) -> None:
+        """Report each edit as a risk of the resume. The sources' bytes count where `check` has not compared them."""
+        from zrun.restart.verify.results import FoundRisk, Risk  # a spawned worker has no need of it
+
+        _edited[:] = changed_sources
+        if self.changes is not None:
+            # A script that rewrites a module which it is running gets its restart, and a warning.
+            _edited[:] = [*self.changes.files, *filter(self.changes.written.__contains__, changed_sources)]
+        if "code" not in self._rank.settings.allow_changed:
+            for file in _edited:
+                FoundRisk(Risk.CODE_CHANGED, f"{file} was edited since the previous attempt").report(self._rank)
 
     def _locate(self) -> ProcessOrigin:
         return ProcessOrigin(
@@ -265,24 +332,25 @@ class Edits:
             place=int(env.of_rank("GROUP_RANK") or 0),
             attempt=self._rank.attempt,
             requested=self._rank.settings.requested_attempt or self._rank.attempt,
+            rank=self._rank.rank,
         )
 
 
 def select_inputs(arguments: Sequence[str], more_roots: Sequence[str] = ()) -> InputSelection:
-    named = [absolute(name) for name in list_named_files(arguments)]
+    named = [absolute(name) for name in _list_named_files(arguments)]
     script_folders = [] if arguments[0] == "-m" else [str(Path(named[0]).parent)]
     return InputSelection(named, [absolute("."), *script_folders, *more_roots])
 
 
 def record_arguments(recorder: InputRecorder, arguments: Sequence[str]) -> None:
-    named = [absolute(name) for name in list_named_files(arguments)]
+    named = [absolute(name) for name in _list_named_files(arguments)]
     # With `-m`, the module is recorded when it runs. A script need not end in `.py`.
     for file in named:
-        if file.endswith(ARGUMENT_SUFFIXES) or (file == named[0] and arguments[0] != "-m"):
+        if file.endswith(_ARGUMENT_SUFFIXES) or (file == named[0] and arguments[0] != "-m"):
             recorder.note_read(file)
 
 
-def list_named_files(arguments: Sequence[str]) -> list[str]:
+def _list_named_files(arguments: Sequence[str]) -> list[str]:
     """Any argument may name a file, as in `a.yaml`, `--config=a.yaml` or `@a.txt`."""
     return [argument.rpartition("=")[2].removeprefix("@") for argument in arguments]
 

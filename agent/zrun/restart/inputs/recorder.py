@@ -6,7 +6,7 @@ import stat
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -14,11 +14,12 @@ from typing import Any, Final
 from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.inputs import record
 from zrun.formats.inputs.record import Entry
+from zrun.formats.inputs.summary import digest_of
 from zrun.restart.inputs import versions
+from zrun.restart.inputs.limits import MAX_SETTINGS_BYTES, FirstFiles
 from zrun.restart.inputs.readings import Reading, Readings
 from zrun.restart.inputs.selection import InputSelection, absolute
 from zrun.restart.inputs.write_backs import WriteBacks
-from zrun.restart.source_record import MAX_SETTINGS_BYTES, FirstFiles
 from zrun.watch.process import file_stream
 
 _MOST_UNREAD: Final = 1000
@@ -35,6 +36,15 @@ class ProcessOrigin:
     """The node's rank."""
     attempt: int
     requested: int
+    rank: int | None = None
+    """None unless the process is a rank itself."""
+
+    @property
+    def run_dir(self) -> Path:
+        return Path(self.node_dir).parent
+
+    def for_child(self) -> "ProcessOrigin":
+        return replace(self, rank=None)
 
 
 class InputRecorder:
@@ -44,6 +54,8 @@ class InputRecorder:
         self.origin = origin
         self.selection = selection
         self.is_below_wrapper = is_below_wrapper
+        self.sources: set[str] = set()
+        """The inputs of this process that are sources, if it is rank 0."""
         self._seen: set[str] = set()
         """The inputs that this process has dealt with."""
         self._settings = FirstFiles()
@@ -74,10 +86,14 @@ class InputRecorder:
         """Of the inputs that this node has read in this attempt."""
         self._trees: dict[str, str] = {}
         """By the digest of the content."""
-        self.after_fork()
+        self._uses: set[tuple[str, int | None]] = set()
+        """The key of each named file that was used, with the launch of its reading, or None for a writing."""
+        self._storage: StorageThread | None = None
+        self._write_backs = WriteBacks()
 
     def after_fork(self) -> None:
-        self._storage: StorageThread | None = None
+        self.origin = self.origin.for_child()
+        self._storage = None
         self._write_backs = WriteBacks()
         self._unwritten = []
 
@@ -94,6 +110,8 @@ class InputRecorder:
                 self._ignored.add(entry["file"])
             elif entry["event"] == record.WRITING:
                 self._written_back.add(entry["file"])
+            elif entry["event"] in (record.SAMPLED, record.OVERWRITTEN):
+                self._uses.add((entry["key"], entry.get("launch")))
             elif entry["event"] == record.READ:
                 self._trees[entry["digest"]] = entry["tree"]
                 if entry["attempt"] == self.origin.attempt and entry.get("node", node) == node:
@@ -196,17 +214,23 @@ class InputRecorder:
             # A shell's `cp -a`, `rsync` or `tar` gives a new file an old time of modification.
             made_at = max(status.st_mtime, status.st_ctime) if self.is_below_wrapper else status.st_mtime
             if not (may_be_output and made_at > self._requested_at) or file in self._inputs:
-                self._add_version(file, content, is_new=made_at > self._job_began_at, is_late=is_late)
+                is_source = not is_late and (is_module or file.endswith(".py") or self.selection.may_be_source(file))
+                is_new = made_at > self._job_began_at
+                self._add_version(file, content, is_new=is_new, is_late=is_late, is_source=is_source)
 
-    def _add_version(self, file: str, content: bytes, *, is_new: bool, is_late: bool) -> None:
-        if file in self._digests or file in self._written or file in self._ignored:
+    def _add_version(self, file: str, content: bytes, *, is_new: bool, is_late: bool, is_source: bool) -> None:
+        if is_source:
+            self.sources.add(file)
+        # A launch goes by what rank 0 has read, so another process's entry does not replace that rank's.
+        is_known = file in self._digests and not (is_source and self.origin.rank == 0)
+        if is_known or file in self._written or file in self._ignored:
             return
-        digest = versions.digest_of(content)
+        digest = digest_of(content)
         if tree := self._trees.get(digest):  # parsing takes far longer than hashing
             version = versions.InputVersion(len(content), digest, tree if file.endswith(".py") else "")
         else:
             version = versions.describe(file, content)
-        self.add(record.READ, file=file, **asdict(version), is_new=is_new, is_late=is_late)
+        self.add(record.READ, file=file, **asdict(version), is_new=is_new, is_late=is_late, is_source=is_source)
 
     # Writing
 
@@ -269,10 +293,17 @@ class InputRecorder:
 
     # The record
 
+    def has_use(self, key: str, launch: int | None) -> bool:
+        """Whether the record has a named file's reading after that launch, or without a launch its writing."""
+        with file_stream.LOCK:
+            self._catch_up()
+            return (key, launch) in self._uses
+
     def add(self, event: str, **fields: Any) -> None:
         """Append an entry. If that fails, it is written with the next one."""
         origin = self.origin
         entry = {"event": event, "attempt": origin.attempt, "requested": origin.requested, **fields}
+        entry |= {"rank": origin.rank, "format": record.FORMAT}
         if event == record.READ:
             entry["place"] = origin.place
         with file_stream.LOCK, suppress(OSError):  # a full disk is reported by whatever needs it more

@@ -62,6 +62,15 @@ class InputSelection:
         is_of_tool = "/." in folder or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
         return not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
 
+    def may_be_source(self, file: str) -> bool:
+        """Whether a later launch compares such a settings file: a named one, or one below the working directory."""
+        if file in self.named:
+            return True
+        if not file.startswith(self.roots[0]) or self._lies_in(file, [env.get(env.RUN_DIR)]):
+            return False
+        parts = file.removeprefix(self.roots[0]).split("/")
+        return not any(part.startswith(".") or part in ("site-packages", "__pycache__") for part in parts)
+
     def is_outside(self, file: str) -> bool:
         """Whether the file is no module, lies outside the roots, and is named by no argument."""
         return not (file.startswith(self.roots) or file in self.named or file.endswith(".py"))

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.storage import reads
+from zrun.restart.inputs.limits import MAX_SETTINGS_BYTES
 from zrun.restart.inputs.selection import InputSelection, absolute
-from zrun.restart.source_record import MAX_SETTINGS_BYTES
 
 _SHELLS: Final = frozenset({"sh", "bash", "dash", "zsh", "ksh"})
 _BEFORE_COMMAND: Final = re.compile(r"[;&|({]+|exec|then|else|do")

@@ -1,11 +1,12 @@
 """Describes a file's content by digests, and tells whether a later change of it is an edit."""
 
 import ast
-import hashlib
 import warnings
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from zrun.formats.inputs.summary import digest_of
 
 _ROW_SUFFIXES: Final = (".csv", ".tsv", ".jsonl", ".ndjson", ".log", ".out")
 """The formats of tables and logs. `.txt` is none, since a new row there looks like a new sentence of a prompt."""
@@ -17,10 +18,6 @@ class InputVersion:
     digest: str
     tree: str = ""
     """The digest of a module's syntax tree. Empty for any other file."""
-
-
-def digest_of(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()
 
 
 def describe(file: str, content: bytes) -> InputVersion:

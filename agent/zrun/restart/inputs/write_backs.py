@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zrun.restart.source_record import MAX_SETTINGS_BYTES
+from zrun.restart.inputs.limits import MAX_SETTINGS_BYTES
 
 MOST_WRITES: Final = 20
 """A file that is written more often holds the job's progress, and following it would slow the steps down."""

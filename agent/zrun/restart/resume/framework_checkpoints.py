@@ -15,8 +15,8 @@ from zrun.core.diagnosis.risks import OPTIMIZER_CHANGED
 from zrun.core.guard import Guard
 from zrun.core.strings.commands import quote_command
 from zrun.formats.script_saves.ledger import Entry
-from zrun.restart import sources
 from zrun.restart.fixed_size import SizeTerms
+from zrun.restart.inputs.hooks import writes_to
 from zrun.restart.resume import (
     failed_loads,
     renamed_weights,
@@ -110,7 +110,7 @@ class FrameworkCheckpoints:
         self._extra_saves.training_id = self.id
         # The code that tells the agent of each save asks `judge` which checkpoint a restart would use.
         self._rank.part(FrameworkTerms).judge = self._catalog.find_save_with_terms
-        sources.writes_to(Path(call.directory))
+        writes_to(Path(call.directory))
 
     # The training and its checkpoints
 

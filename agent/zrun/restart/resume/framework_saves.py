@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Phase
-from zrun.restart import sources
+from zrun.restart.inputs.hooks import writes_to
 from zrun.restart.resume import chooser
 from zrun.restart.resume.catalog import Catalog, Format, Stamp
 from zrun.restart.resume.chooser import Candidate
@@ -97,7 +97,7 @@ class FrameworkSaveLog:
             self._identity.record("saved", path=path, stamp=after, digest=digest, **fields)
             self._catalog.add(Path(path), fields, ended_at=time.monotonic())
             # Record the training's output folder for later launches.
-            sources.writes_to(Path(path).parent)
+            writes_to(Path(path).parent)
 
     def delete_superseded_extras(self) -> None:
         """Delete the extra saves that the newest regular save makes needless, if that is complete.

@@ -18,7 +18,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError, message_of
-from zrun.restart import sources
+from zrun.restart.inputs.hooks import was_edited
 from zrun.restart.resume.model_changes import NOT_RESTORED
 from zrun.state.attributes.attribute_values import is_clock
 from zrun.state.attributes.attributes import SELF, Attributes
@@ -121,7 +121,7 @@ class Restoration:
             # If "callback.ema" is reported, "callback.ema.decay" need not be.
             is_inside_another = any(outer in self.problems for outer in _outer_paths(path))
             if not is_inside_another:
-                hint = _REMOVED_HINT if problem == _ABSENT and sources.was_edited() else HINT
+                hint = _REMOVED_HINT if problem == _ABSENT and was_edited() else HINT
                 rank.report_risk(NOT_RESTORED, f"{path} was not restored: {problem}", hint)
         for path in sorted(self.restored):
             # It may be a flag like `self.hooks_registered`, which is no longer true of the new process.
@@ -270,7 +270,7 @@ class Restoration:
         names = self._finder.names(owner)
         live = owner if key == SELF else attributes_of(owner).get(key, names.mutable_class_attributes.get(key))
         belongs_to_script = names.script_names and key not in names.framework_only_names
-        if sources.was_edited() and belongs_to_script and owner_path not in self.built_paths:
+        if was_edited() and belongs_to_script and owner_path not in self.built_paths:
             # Note for `report` whether the restore overwrites a value that the user has edited.
             self._edits.before_replacing(path, record, live)
 

@@ -1,4 +1,4 @@
 """Finds reasons why a resumed job may differ from an uninterrupted one, and reports them as resume risks.
 
-`session.Audit` runs the checks of a Session. `sources` applies to every script and does not import torch.
+`session.Audit` runs the checks of a Session.
 """

@@ -213,15 +213,18 @@ _PYTHON: Final = (
     Feature(
         "settings-files",
         modules=("os",),
-        installer="restart.sources:install",
+        installer="restart.inputs.hooks:install_for_settings",
         without="an edit of a settings file goes unnoticed, unless it is YAML, TOML or gin and on the command line",
-        hooks=_hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
+        hooks=(
+            *_hooks("open os.rename", "Records the settings that the script reads, and never writes", Kind.AUDIT),
+            Hook("exec", "Records the script's modules while `edited-files` is off", Kind.AUDIT, required=False),
+        ),
         layer=Layer.RESTART,
     ),
     Feature(
         "named-files",
         modules=("os",),
-        installer="restart.named_files:install",
+        installer="restart.inputs.hooks:install_for_named_files",
         without="data that is replaced while the job runs goes unnoticed when the command is repeated",
         hooks=_hooks("open os.rename", "Records the use of the files that the command names", Kind.AUDIT),
         layer=Layer.RESTART,

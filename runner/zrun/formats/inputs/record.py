@@ -1,48 +1,78 @@
 """Stores the input record: one append-only file for each node, since appends from several NFS clients can get lost.
 
-Each line is a JSON object with an `event` and its `attempt`, and with `requested`, the latest attempt that the user has
-requested. The events:
+Each line is a JSON object with an `event`, its `attempt`, and `requested`, the latest attempt that the user has
+requested. Since `format` 2, `rank` names its writer, and is null for a rank's child. What a restart compares:
 
     started   a rank has compared the node's files with the record `at` a Unix time, and has found those in `edited`
     read      a process has read `file`, which had this `size`, `digest` and `tree`. `place` is its node's rank, and
               `is_new` says that the file has been made since the job began. `is_late` says that it was read after
-              step 1, and may be left out.
+              step 1, and may be left out. `is_source` says that it is a source, if rank 0 has read it.
     written   the job has written, replaced or deleted `file`
     writing   the process `pid` begins to write back `file`, which it has read
     wrote     it has finished that, and has left this `size` and `digest`
     ignored   `file` has turned out to hold data, or to be polled
+
+Format 2 has added what a launch needs (summary.py). Launches append to one more file, in the run directory itself, with
+the attempt 0.
+
+    hashed       the sources in `digests` had those when the attempt began, or were gone if they have null
+    result       a rank has written `file`
+    output       the training writes to `folder`
+    launched     the launch with the number `launch` has taken `samples` of the named files, in this `container`
+    sampled      after that `launch`, a rank has first read the named file `key` `at` a Unix time, with this `sample`
+    overwritten  a rank has written the named file `key`
+    converted    the entries before it replace the other records of an earlier release
 """
 
 import json
+import os
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.host.private_files import append_lines
+from zrun.core.host.private_files import append_lines, open_plain
 from zrun.core.release import stamp
 from zrun.core.storage import reads
 
 NAME: Final = "inputs.jsonl"
+FORMAT: Final = 2
+"""A line without a `format` has 1."""
 STARTED: Final = "started"
 READ: Final = "read"
 WRITTEN: Final = "written"
 WRITING: Final = "writing"
 WROTE: Final = "wrote"
 IGNORED: Final = "ignored"
+HASHED: Final = "hashed"
+RESULT: Final = "result"
+OUTPUT: Final = "output"
+LAUNCHED: Final = "launched"
+SAMPLED: Final = "sampled"
+OVERWRITTEN: Final = "overwritten"
+CONVERTED: Final = "converted"
 
 Entry = dict[str, Any]
 
 
-def append(node_dir: Path, entries: Iterable[Entry]) -> None:
-    """Raises OSError."""
-    append_lines(node_dir / NAME, "".join(f"{json.dumps(stamp(entry))}\n" for entry in entries).encode())
+def outside_attempts(event: str, **fields: Any) -> Entry:
+    """Return an entry for the launches' file."""
+    return {"event": event, "attempt": 0, "requested": 0, "rank": None, "format": FORMAT, **fields}
 
 
-def read_from(node_dir: Path, offset: int) -> tuple[list[Entry], int]:
-    """Return a node's entries after the byte `offset`, and the offset of their end. Raises OSError."""
+def is_of_rank_0(entry: Entry) -> bool:
+    return bool(entry.get("format", 1) > 1 and entry["rank"] == 0)
+
+
+def append(folder: Path, entries: Iterable[Entry]) -> None:
+    """Add to the file in a node's folder, or in the run directory. Raises OSError."""
+    append_lines(folder / NAME, "".join(f"{json.dumps(stamp(entry))}\n" for entry in entries).encode())
+
+
+def read_from(folder: Path, offset: int) -> tuple[list[Entry], int]:
+    """Return one file's entries after the byte `offset`, and the offset of their end. Raises OSError."""
     try:
-        with (node_dir / NAME).open("rb") as file:
+        with os.fdopen(open_plain(folder / NAME), "rb") as file:
             file.seek(offset)
             content = file.read()
     except reads.ABSENT:
@@ -50,15 +80,16 @@ def read_from(node_dir: Path, offset: int) -> tuple[list[Entry], int]:
     complete = content[: content.rfind(b"\n") + 1]
     entries = []
     for line in complete.splitlines():
-        with suppress(ValueError):  # truncated by a crash or a full disk
-            entries.append({**json.loads(line), "node": node_dir.name})
+        with suppress(ValueError, TypeError):  # truncated by a crash or a full disk
+            entries.append({**json.loads(line), "node": folder.name})
     return entries, offset + len(complete)
 
 
 def read_all(run_dir: Path) -> list[Entry]:
-    """Return the entries of all nodes, oldest attempt first. Each has its folder's name as `node`. Raises OSError."""
+    """Return the entries of all files, oldest attempt first. Each has its folder's name as `node`. Raises OSError."""
     nodes = [folder for folder in reads.list_folder(run_dir) if folder.name.startswith("node-")]
-    return sorted((entry for node in nodes for entry in read_from(node, 0)[0]), key=lambda entry: entry["attempt"])
+    entries = (entry for folder in (run_dir, *nodes) for entry in read_from(folder, 0)[0])
+    return sorted(entries, key=lambda entry: entry["attempt"])
 
 
 def list_written(entries: Iterable[Entry]) -> set[str]:

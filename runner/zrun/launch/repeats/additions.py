@@ -45,7 +45,7 @@ class AdditionChanges:
             return True
 
         passed = self._changed_variables & (old_additions.passed | self.new.passed)
-        knows_all_code = bool(self.files.source_digests) and self.spec.run[0].endswith(".py")
+        knows_all_code = bool(self.files.recorded.paths) and self.spec.run[0].endswith(".py")
         if knows_all_code:  # then a variable that it does not mention is meant for a library, as for debugging
             passed = runs.mentioned_variables(self.folder, passed)
         referenced = self._changed_variables & old_additions.referenced & self.new.referenced

@@ -4,23 +4,24 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from zrun.core import sources
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.formats.script_saves import output_folders
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import moved_runs
+from zrun.migrations.input_records import read_inputs
 
 
 def find_deleted_outputs(folder: RunFolder, runs_dir: Path) -> list[str]:
-    recorded = sources.read(sources.locate(folder.root, 0))  # rank 0's list of paths, each with its kind
-    outputs = [file for file, kind in recorded.items() if kind == sources.OUTPUT]
+    if not (output := read_inputs(folder).output):
+        return []
     # A folder that zrun itself has moved aside was not deleted. The ledger, the record of the script's saves, lists
     # such moves. `sys.maxsize` as the current attempt makes it cover all attempts.
     moved_aside = output_folders.left_aside(Ledger(folder.node(""), sys.maxsize, 0)).values()
-    outputs = [output for output in outputs if not any(map(Path(output).is_relative_to, moved_aside))]
-    outputs = moved_runs.translate(folder, outputs)
-    return [output for output in outputs if _was_deleted(Path(output), runs_dir.absolute())]
+    if any(map(Path(output).is_relative_to, moved_aside)):
+        return []
+    output = moved_runs.translate(folder, output)
+    return [output] if _was_deleted(Path(output), runs_dir.absolute()) else []
 
 
 def _was_deleted(output: Path, runs_dir: Path) -> bool:

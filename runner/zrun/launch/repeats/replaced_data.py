@@ -16,13 +16,14 @@ from zrun.core.host.file_system import identify_container
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
-from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
-from zrun.formats.inputs import samples as named_files
-from zrun.formats.inputs.samples import LAUNCH, READ, WRITTEN, size_of, take_sample
+from zrun.formats.inputs import record as input_record
+from zrun.formats.inputs.samples import find_paths, size_of, take_sample
+from zrun.formats.inputs.summary import NamedFiles
 from zrun.launch import finished_launches
 from zrun.launch.choice.records import MOST_NAMED, RunChoice
 from zrun.launch.repeats.saved_work import find_saved_work
+from zrun.migrations.input_records import read_inputs
 from zrun.spec.job import JobSpec
 
 _MOST_FILES: Final = 32
@@ -31,15 +32,15 @@ _MOST_FILES: Final = 32
 
 def record(folder: RunFolder, spec: JobSpec) -> None:
     """Take the files as they are now."""
-    with suppress(OSError):
-        for earlier_read in reads.glob(named_files.locate(folder), f"*{READ}"):
-            earlier_read.unlink()
     samples: dict[str, str] = {}
     for key, path in _find_paths(spec).items():
         if len(samples) < _MOST_FILES and (sample := take_sample(path)):
             samples[key] = sample
-    if samples or named_files.read(folder, LAUNCH):
-        named_files.write(folder, LAUNCH, samples=samples, container=identify_container())
+    earlier = read_inputs(folder).named
+    if samples or earlier.at_launch:
+        fields = {"launch": earlier.launch + 1, "samples": samples, "container": identify_container()}
+        with suppress(OSError):  # a full disk is reported by whatever needs it more
+            input_record.append(folder.root, [input_record.outside_attempts(input_record.LAUNCHED, **fields)])
 
 
 def check(choice: RunChoice, spec: JobSpec, *, must_resume: bool, written: Collection[Path] = ()) -> RunChoice:
@@ -49,14 +50,15 @@ def check(choice: RunChoice, spec: JobSpec, *, must_resume: bool, written: Colle
     has the files that the command has just written.
     """
     folder = choice.folder
-    if folder is None or choice.needs_no_start or not (launch := named_files.read(folder, LAUNCH)):
+    if folder is None or choice.needs_no_start:
         return choice
-    files = _find_replaced(folder, spec, launch.get("samples", {}), written)
+    named = read_inputs(folder).named
+    files = _find_replaced(folder, spec, named, written)
     if not files or find_saved_work(folder) in (SavedWork.NONE, SavedWork.IN_LAUNCHES):
         return choice
 
     what = f"{format_list(files, MOST_NAMED)} changed since {folder.job} began to train on it"
-    is_replacement_container = identify_container() not in ("", launch.get("container"))
+    is_replacement_container = identify_container() not in ("", named.container)
     # `--allow-changed` asks for a resume too.
     if must_resume or is_replacement_container or {"code", "data"} & set(spec.allow_changed):
         warning = f"{what}, and the run continues with the new content; --fresh starts over"
@@ -65,12 +67,14 @@ def check(choice: RunChoice, spec: JobSpec, *, must_resume: bool, written: Colle
 
 
 def _find_paths(spec: JobSpec) -> dict[str, Path]:
-    return named_files.find_paths(spec.run[1:], Path(spec.workdir))
+    return find_paths(spec.run[1:], Path(spec.workdir))
 
 
-def _find_replaced(folder: RunFolder, spec: JobSpec, samples: dict[str, str], written: Collection[Path]) -> list[str]:
+def _find_replaced(folder: RunFolder, spec: JobSpec, named: NamedFiles, written: Collection[Path]) -> list[str]:
     candidates = [
-        path for key, path in _find_paths(spec).items() if key in samples and _is_replaced(folder, key, path, samples)
+        path
+        for key, path in _find_paths(spec).items()
+        if key in named.at_launch and _is_replaced(folder, key, path, named)
     ]
     if not candidates:
         return []
@@ -79,11 +83,11 @@ def _find_replaced(folder: RunFolder, spec: JobSpec, samples: dict[str, str], wr
     return [str(path) for path in candidates if path.resolve() not in outputs]
 
 
-def _is_replaced(folder: RunFolder, key: str, path: Path, samples: dict[str, str]) -> bool:
+def _is_replaced(folder: RunFolder, key: str, path: Path, named: NamedFiles) -> bool:
     """Whether the file has other content than the job has found, and is not one that the job writes."""
-    as_read = named_files.read(folder, key + READ).get("sample")
-    before = as_read or samples[key]
-    if take_sample(path) in (before, None) or named_files.read(folder, key + WRITTEN):
+    as_read = named.as_read.get(key)
+    before = as_read or named.at_launch[key]
+    if take_sample(path) in (before, None) or key in named.written:
         return False
     if as_read:
         return True

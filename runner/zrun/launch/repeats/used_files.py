@@ -12,10 +12,11 @@ from functools import cached_property
 from pathlib import Path
 
 from zrun.client.stored import StoredSpec, read_launches
-from zrun.core import sources
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
+from zrun.formats.inputs.summary import InputSummary
 from zrun.launch import finished_launches
+from zrun.migrations.input_records import read_inputs
 from zrun.spec.job import JobSpec
 
 
@@ -26,18 +27,13 @@ class UsedFiles:
     folder: RunFolder
 
     @cached_property
-    def source_digests(self) -> dict[str, str]:
-        """The digests of the code and settings that the run has read, by path.
+    def recorded(self) -> InputSummary:
+        return read_inputs(self.folder)
 
-        The output folder is listed too, with `sources.OUTPUT` in place of a digest.
-        """
-        # Rank 0's record is taken for the whole job.
-        return sources.read(sources.locate(self.folder.root, 0))
-
-    @cached_property
+    @property
     def output_folder(self) -> str:
         """The output folder of Trainer or Lightning; "" for any other script."""
-        return next((path for path, kind in self.source_digests.items() if kind == sources.OUTPUT), "")
+        return self.recorded.output
 
     def inputs_and_saves(self) -> tuple[set[Path], set[Path]]:
         """Return the code and settings that the run and its launches have read, and what their scripts have saved."""
@@ -45,7 +41,7 @@ class UsedFiles:
         inputs: set[Path] = set()
         saves: set[Path] = set()
         for folder in (self.folder, *launches):
-            inputs.update(map(Path, sources.read(sources.locate(folder.root, 0))))
+            inputs.update(map(Path, read_inputs(folder).paths))
             files = map(Path, finished_launches.saved_files(folder))
             saves.update(file for file in files if not file.is_relative_to(folder.root))
         return inputs, saves

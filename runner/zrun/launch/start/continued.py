@@ -20,6 +20,7 @@ from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
 from zrun.launch.start.access_token import secure_token
 from zrun.launch.supervisor.start import request_resume
+from zrun.migrations import input_records
 from zrun.migrations.spec import read_stored_spec
 from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, keep_seeding, spec_to_dict
 
@@ -69,6 +70,7 @@ def prepare_resume(
     `fenced` names the system that killed all of the job's processes, including those on nodes that may never respond
     again. `token` is an access token that other nodes already have.
     """
+    input_records.store_converted(folder)
     move = moved_runs.settle(folder, spec)
     secure_token(folder, token)
 

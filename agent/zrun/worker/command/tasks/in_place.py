@@ -7,13 +7,13 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core import env, sources
+from zrun.core import env
 from zrun.core.command import injection
 from zrun.core.errors import Exit
 from zrun.core.guard import Guard
@@ -23,6 +23,8 @@ from zrun.core.ipc.command_folder import CommandContext, CommandFolder, Launch
 from zrun.core.ipc.events import RankEventKind, RankEventReader
 from zrun.core.ipc.heartbeat import Flag, heartbeat_path
 from zrun.core.ipc.settings import RankSettings
+from zrun.formats.inputs import record
+from zrun.formats.inputs.summary import summarize
 from zrun.formats.logs.spools import spool_path
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.watch.process import own_modules
@@ -85,7 +87,9 @@ def find_joining_command(folder: CommandFolder) -> CommandContext:
 def _find_mentioned_variable() -> str:
     """Return one of the _JOB_VARIABLES that the script's arguments, modules or settings name, or ""."""
     modules = (own_modules.file_of(name) for name in list(sys.modules) if own_modules.is_user_module(name))
-    files = {sys.argv[0], *filter(None, modules), *sources.read(sources.locate(Path(env.get(env.RUN_DIR)), 0))}
+    files = {sys.argv[0], *filter(None, modules)}
+    with suppress(OSError):
+        files.update(summarize(record.read_all(Path(env.get(env.RUN_DIR)))).sources)
     for text in (*sys.argv, *(read_or_empty(Path(file)) for file in files)):
         for name in _JOB_VARIABLES:
             if name in text:

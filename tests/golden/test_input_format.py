@@ -1,0 +1,80 @@
+"""Format 2 of the input record, and the records of release 0.11.0 that it replaces."""
+
+import json
+import shutil
+import tarfile
+import zlib
+from pathlib import Path
+
+import pytest
+
+from zrun.core.run_dir import RunFolder
+from zrun.formats.inputs import record
+from zrun.formats.inputs.summary import InputSummary, NamedFiles, summarize
+from zrun.migrations.input_records import read_inputs, store_converted
+
+HERE = Path(__file__).parent
+ARCHIVES = ["upgrade-edited", "failed-own-saves", "run-unedited-trainer", "command-stages"]
+
+
+def test_format_2_has_the_sources_results_output_and_named_files():
+    inputs = read_inputs(RunFolder(HERE / "inputs-2"))
+    assert {file: digest[:8] for file, digest in inputs.sources.items()} == {
+        "/project/train.py": "db77526d",
+        "/project/model.py": "95d393bb",
+        "/project/settings.json": "e8c628ed",
+        "/project/data.txt": "9b71c268",
+    }
+    assert inputs.results == {"/project/log.txt"}
+    assert inputs.output == "/project/out"
+    data = {"e52a380d24e82f4e": "5:9b71c268cf258d56"}
+    log = {"d7e60b33c666e6c4": "1:6b86b273ff34fce1"}
+    assert inputs.named == NamedFiles(launch=2, at_launch=data | log, as_read=data, written=set(log))
+
+
+@pytest.mark.parametrize("name", ARCHIVES)
+def test_a_run_of_0_11_0_opens_whole(tmp_path, name):
+    with tarfile.open(HERE / f"0.11.0/{name}.tar.xz") as archive:
+        archive.extractall(tmp_path, [member for member in archive if member.isfile()], filter="data")
+    old_records = list(tmp_path.rglob("audit/sources-0.json"))
+    assert old_records
+    for old_record in old_records:
+        folder = RunFolder(old_record.parents[1])
+        old = json.loads(old_record.read_text())
+        del old["release"]
+        expected = InputSummary(
+            sources={file: digest for file, digest in old.items() if digest != "output"},
+            results={flag.read_text() for flag in old_record.parent.glob("result-*")},
+            output=next((file for file, digest in old.items() if digest == "output"), ""),
+        )
+        of_nodes = record.read_all(folder.root)
+        assert read_inputs(folder) == expected
+        assert not (folder.root / record.NAME).exists()
+
+        store_converted(folder)
+        stored = record.read_all(folder.root)
+        store_converted(folder)
+        shutil.rmtree(old_record.parent)
+        assert record.read_all(folder.root) == stored
+        assert [entry for entry in stored if entry["attempt"]] == of_nodes
+        assert summarize(stored) == read_inputs(folder) == expected
+
+
+def test_a_later_launch_replaces_the_samples_of_0_11_0_but_not_its_written_files(tmp_path):
+    folder = RunFolder(tmp_path)
+    (old := tmp_path / "audit/named-files").mkdir(parents=True)
+    (old / "launch.json").write_text('{"samples": {"a": "1:a", "b": "1:b"}, "container": "c", "release": "0.11.0"}')
+    (old / "a.read").write_text('{"sample": "2:a", "release": "0.11.0"}')
+    (old / "b.written").write_text('{"release": "0.11.0"}')
+    assert read_inputs(folder).named == NamedFiles(0, "c", {"a": "1:a", "b": "1:b"}, {"a": "2:a"}, {"b"})
+
+    record.append(tmp_path, [record.outside_attempts(record.LAUNCHED, launch=1, samples={"a": "3:a"}, container="")])
+    store_converted(folder)
+    assert read_inputs(folder).named == NamedFiles(1, "", {"a": "3:a"}, {}, {"b"})
+
+
+def test_an_empty_flag_of_0_4_0_marks_its_source_as_a_result(tmp_path):
+    (audit := tmp_path / "audit").mkdir()
+    (audit / "sources-0.json").write_text('{"/project/train.py": "1", "/project/progress.json": "2"}')
+    (audit / f"result-{zlib.crc32(b'/project/progress.json'):08x}").touch()
+    assert read_inputs(RunFolder(tmp_path)).unwritten_sources == {"/project/train.py": "1"}
