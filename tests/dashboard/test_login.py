@@ -6,6 +6,9 @@ import httpx2
 from playwright.sync_api import expect
 from tests.dashboard.stage import Show, write_log
 
+from zrun.cli.dashboard.catalog import RunCatalog
+from zrun.client.lookup import Target
+
 expect.set_options(timeout=60_000)
 
 
@@ -66,3 +69,11 @@ def test_a_whole_login_link_serves_as_the_token(show, browser):
         page.get_by_label("Token").fill(f"http://localhost:1/login?job={show.job}#token={show.served.token}")
         page.get_by_role("button", name="Log in").click()
         expect(page).to_have_url(f"{show.served.address}/#/{show.job}")
+
+
+def test_the_list_of_stored_runs_says_how_to_give_a_missing_token(show, monkeypatch):
+    for name in ("ZRUN_TOKEN", "ZRUN_TOKEN_FILE"):
+        monkeypatch.delenv(name, raising=False)
+    catalog = RunCatalog(Target(show.job, "gpt2", None, show.served.address), None)
+    (row,) = catalog.summaries(0, 10, show.job)["jobs"]
+    assert "needs a token, and none was given; set ZRUN_TOKEN" in row["reason"]

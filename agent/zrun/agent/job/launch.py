@@ -167,8 +167,9 @@ class Launcher:
             outcome = f"failed: killed by {signal}"
         else:
             outcome = f"failed: code {exit_code}"
-        failure = self._job.failure(FailureKind.SETUP, f"the setup commands {outcome}")
-        self._log_setup_output(failure.message)
+        problem = f"the setup commands {outcome}"
+        self._log_setup_output(problem)
+        failure = self._job.failure(FailureKind.SETUP, problem)
         return replace(failure, exit_code=exit_code, signal=signal, last_lines=self._job.read_log_tail(self._setup_log))
 
     def _log_setup_output(self, problem: str) -> None:
