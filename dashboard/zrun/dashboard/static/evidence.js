@@ -3,7 +3,7 @@
 import { get, jobPath } from "./api.js";
 import { computed, effect } from "./html.js";
 import { linkedRanks } from "./incident-evidence.js";
-import { newestLinesPath } from "./log.js";
+import { newestLinesPath } from "./log-lines.js";
 import { jobHistory, now, over } from "./store.js";
 
 const JUST_ENDED_S = 30;
