@@ -30,7 +30,7 @@ from zrun.core.ipc.rows import RankRow
 from zrun.decisions.hang.timeouts import Limits
 from zrun.decisions.views.nodes import LiveNode
 from zrun.decisions.views.status import incident_view, job_summary, job_view, verdict_view
-from zrun.spec.job import Restart, Watchdog
+from zrun.spec.job import Restart, Torchrun, Watchdog
 
 STATUS_KEYS = {
     "job",
@@ -104,6 +104,13 @@ def test_the_parent_is_the_checkpoint_from_which_the_job_has_begun(step: int, pa
     play = Playbook(None)
     play.given(submitted(play.spec), heard("a"), heard("a", "running", 1), started(1, step))
     assert verdict_view(play.job)["parent_checkpoint"] == parent
+
+
+def test_a_run_that_continues_in_a_new_container_is_no_branch() -> None:
+    play = Playbook(spec_of(torchrun=Torchrun(earlier_attempts=1)))
+    play.given(submitted(play.spec), heard("a"), heard("a", "running", 2), started(2, 40))
+    assert play.job.attempts[0].resumed_from
+    assert verdict_view(play.job)["parent_checkpoint"] is None
 
 
 def test_everything_shown_is_json() -> None:

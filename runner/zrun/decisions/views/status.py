@@ -141,6 +141,8 @@ def verdict_view(
 
 def _parent_checkpoint(job: Job) -> str | None:
     """An attempt that has ended before its restore says nothing of where the job begins."""
+    if job.attempts and job.attempts[0].number > 1:  # its beginning was in a directory that is gone
+        return None
     begun = (attempt for attempt in job.attempts if attempt.resumed_from or attempt.first_step)
     return next((attempt.resumed_from for attempt in begun), None)
 
