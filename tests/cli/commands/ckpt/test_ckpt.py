@@ -19,6 +19,7 @@ from zrun.core.storage import read_lock
 from zrun.formats.checkpoint import pruning
 from zrun.formats.checkpoint.directory import CONTROL, scan
 from zrun.formats.checkpoint.leftovers import list_leftovers
+from zrun.formats.inputs import record
 from zrun.state.housekeeping import move_later_aside
 
 Captured = pytest.CaptureFixture[str]
@@ -194,6 +195,20 @@ def test_export_without_a_checkpoint_points_to_the_scripts_own(make_run, tmp_pat
     make_run("gpt2-0000aa", state="SUCCEEDED", checkpoints=[], script_checkpoint=own)
     assert main(["ckpt", "export", "gpt2", "--format", "hf"]) != 0
     assert f"own newest checkpoint is of step 100: {tmp_path}" in capsys.readouterr().err
+
+
+def test_export_of_a_trainer_job_that_saved_only_its_model_points_to_that(make_run, tmp_path, capsys):
+    folder = make_run("gpt2-0000aa", state="SUCCEEDED", checkpoints=[])
+    record.append(folder.root, [record.outside_attempts(record.OUTPUT, folder=str(tmp_path), rank=0)])
+
+    def names_model(*options):
+        assert main(["ckpt", "export", "gpt2", *options]) != 0
+        return f"own model is in {tmp_path}" in capsys.readouterr().err
+
+    assert not names_model()
+    (tmp_path / "model.safetensors").touch()
+    assert names_model()
+    assert not names_model("--step", "10")
 
 
 def test_ls_survives_a_save_that_begins_while_it_lists(run, capsys, monkeypatch):

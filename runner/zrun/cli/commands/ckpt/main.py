@@ -14,7 +14,10 @@ from zrun.cli.options import json_option
 from zrun.cli.output import console
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import find
+from zrun.client.stored import read_state
 from zrun.core.errors import Exit, NotFoundError, UsageError, ZrunError
+from zrun.core.states import JobState
+from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.decisions.views.decoding import decode_status
@@ -22,6 +25,7 @@ from zrun.formats.checkpoint import drafts, pins
 from zrun.formats.checkpoint.directory import CheckpointInfo, mark_damaged, scan, unmark_damaged
 from zrun.formats.checkpoint.leftovers import list_leftovers, list_unfinished
 from zrun.formats.checkpoint.manifest import read_outline
+from zrun.migrations.input_records import read_inputs
 
 _MANIFEST_KEYS = ("bytes", "world_size", "strategy", "attempt", "batch", "job", "saved_at")
 
@@ -86,6 +90,17 @@ def _describe_own_save(where: str | None) -> str:
         job = find(where)
         if save := decode_status(without_deleted(job.verdict_json(), job.folder))["script_checkpoint"]:
             return f"the script's own newest checkpoint is of step {save['step']}: {save['path']}"
+    return ""
+
+
+def _describe_own_model(where: str | None) -> str:
+    """Name the output folder of a finished Trainer job, if the script has saved its model there."""
+    with suppress(ZrunError, OSError):
+        job = find(where)
+        if job.folder and read_state(job.folder) == JobState.SUCCEEDED:
+            output = read_inputs(job.folder).output
+            if output and any(reads.glob(Path(output), "*model*.safetensors")):
+                return f"the script's own model is in {output}"
     return ""
 
 
@@ -177,7 +192,7 @@ def export(
     try:
         checkpoint = select_checkpoint(directory, where, step)
     except NotFoundError as error:
-        if own_save := _describe_own_save(where):
+        if step is None and (own_save := _describe_own_model(where) or _describe_own_save(where)):
             raise NotFoundError(str(error), f"{own_save}; it needs no export") from None
         raise
     if checkpoint.manifest is None or checkpoint.state != "complete":
