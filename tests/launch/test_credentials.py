@@ -135,3 +135,12 @@ def test_a_submission_to_slurm_stores_no_credential(tmp_path, spec, monkeypatch)
     leave_shell()
     submitted = spec_from_dict(slurm_record.read_submission(folder)["spec"])
     assert credentials.supply(submitted) == spec
+
+
+def test_a_run_that_is_submitted_again_has_a_token_in_the_queue(tmp_path, spec, monkeypatch):
+    monkeypatch.setattr(slurm, "_sbatch", lambda *_: slurm._AcceptedJob("7", "", {}))
+    request = RenderRequest(spec, tmp_path / "job.yaml", "zrun", text="name: train\nrun: train.py\n")
+    (folder,) = slurm.submit(request, [JobFile(tmp_path / "runs", spec)], [])
+    folder.token.unlink()
+    slurm.resubmit(folder, slurm_record.read_submission(folder), spec_from_dict(read_stored_spec(folder)), {}, "zrun")
+    assert folder.token.read_text()
