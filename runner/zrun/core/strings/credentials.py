@@ -20,18 +20,37 @@ REFERENCE: Final = re.compile(rf"\(secret:({PREFIX}\w+)\)")
 
 _NAME: Final = re.compile(
     r"(?!-*(?:no|use|ask|prompt|require|skip|with|without)[-_])"  # these begin the names of flags
-    r"(?:[\w.+-]*(?:password|passwd|api[-_]?key|secret[-_]access[-_]key)|(?:[\w.+-]*[-_.])?(?:hub|hf)[-_]token)",
+    r"(?:[\w.+-]*(?:password|passwd|api[-_]?key|secret[-_]?(?:access[-_]?)?key|wandb[-_.]key)"
+    r"|(?:[\w.+-]*[-_.])?(?:hub|hf)[-_]token)",
     re.IGNORECASE,
 )
+_VARIABLE: Final = re.compile(r"\$(?:[{(].*|(?:[A-Z_][A-Z0-9_]*|[a-z_][a-z0-9_]*|\d)(?:[/$].*)?)", re.DOTALL)
+"""`${...}`, `$(...)`, or `$NAME` with a name in one case. `$ecr3T!` is none."""
 _ORDINARY_VALUE: Final = re.compile(
-    r"true|false|none|null|empty|(?:[-/$]|\.{1,2}/|~/).*|.*\.(?:py|sh|txt|json|ya?ml)", re.IGNORECASE | re.DOTALL
+    rf"(?i:true|false|none|null|empty|.*\.(?:py|sh|txt|json|ya?ml))|{_VARIABLE.pattern}|(?:\.\.?|~)/.*"
+    r"|(?!(?=.*[A-Z])[A-Za-z0-9/+]{40}\Z)/[a-z][a-z0-9_.-]*/.*",  # a key of AWS has 40 characters of base64
+    re.DOTALL,
 )
-"""A keyword, another option, a variable, or a file that holds the credential."""
-_NAMED: Final = re.compile(
-    r"""(?<![\w.+-])(?=(?P<name>[\w.+-]{1,80}(?==)|--[\w.-]{1,80}(?= ))[= ]["']?(?P<value>[^\s"';&|]+))"""
+"""A keyword, a variable, or a file that holds the credential. An absolute path begins with a folder in lower case."""
+_ASSIGNMENT: Final = re.compile(r"""(?P<name>[\w.+-]+)=(?P<quote>["']?)(?P<value>.+)(?P=quote)""", re.DOTALL)
+"""A whole argument. No shell reads it any more, so nothing in it ends the value."""
+_NAME_IN_TEXT: Final = r"(?P<name>[\w.+-]{1,80}(?==)|--[\w.-]{1,80}(?= [^-]))[= ]"
+_QUOTED_VALUE: Final = r"""(?P<quote>\\?["'])(?P<value>(?:\\.|[^\\\n])*?)(?P=quote)"""
+_NAMED: Final = tuple(
+    re.compile(rf"(?<![\w.+-])(?={pair})")
+    for pair in (
+        rf"""{_NAME_IN_TEXT}["']?(?P<value>[^\s"';&|]+)""",  # name=value, --name value
+        rf"{_NAME_IN_TEXT}{_QUOTED_VALUE}",  # name="two words"
+        rf"""(?<=["']){_NAME_IN_TEXT}(?P<value>[^\s"']+)["']""",  # "name=a&b"
+        rf"""(?<=["'])(?P<name>[\w.+-]{{1,80}})\\?["']\s*:\s*{_QUOTED_VALUE}""",  # "name": "value"
+    )
 )
-"""`name=value` or `--name value`. It only looks ahead, so that a value may hold another pair."""
-_URL_PASSWORD: Final = re.compile(r"""://[^\s/:@"']*:(?P<value>[^\s/@"']+)@(?!sha256:)""")
+"""The pairs in a line of shell, a URL's query or JSON. They only look ahead, so that a value may hold another pair."""
+_QUERY: Final = r"\?[\w.-]+="
+_URL_PASSWORD: Final = re.compile(
+    rf"""://[^\s/:?"']*:(?!\d+{_QUERY})(?P<value>[^\s/"'][^\s/@"']*(?:@(?:(?!{_QUERY})[^\s/"'])*)?)@(?!sha256:)"""
+)
+"""The password ends at the last `@` before the path or the query."""
 _KNOWN_FORMAT: Final = re.compile(
     r"(?<![\w-])(?P<value>hf_[A-Za-z0-9]{30,}|sk-(?=[\w-]*[A-Za-z0-9]{20})[\w-]+|gh[pousr]_[A-Za-z0-9]{30,}"
     r"|github_pat_\w{30,}|xox[a-z]-\d[\w-]{10,}|eyJ[\w-]{10,}\.[\w-]{10,}\.[\w-]+)"
@@ -44,16 +63,17 @@ def hide_in_text(text: str, values: dict[str, str], name: str = "") -> str:
     if _is_named_credential(name, text):
         return _refer(name, text, values)
 
-    named = (match for match in _NAMED.finditer(text) if _is_named_credential(match["name"], match["value"]))
-    in_urls = (match for match in _URL_PASSWORD.finditer(text) if not match["value"].startswith(("$", "{")))
+    pairs = (match for pattern in _NAMED for match in pattern.finditer(text))
+    named = (match for match in pairs if _is_named_credential(match["name"], match["value"]))
+    in_urls = (match for match in _URL_PASSWORD.finditer(text) if not _is_placeholder(match["value"]))
     places = [
         *((match.span("value"), match["name"]) for match in named),
-        *((match.span("value"), "url_password") for match in in_urls if not has_reference(match["value"])),
+        *((match.span("value"), "url_password") for match in in_urls),
         *((match.span("value"), name or "token") for match in _KNOWN_FORMAT.finditer(text)),
     ]
     pieces = []
     position = 0
-    for (start, end), label in sorted(places, key=lambda place: place[0][0]):
+    for (start, end), label in sorted(places, key=lambda place: (place[0][0], -place[0][1])):  # longest first
         if start >= position:
             pieces += [text[position:start], _refer(label, text[start:end], values)]
             position = end
@@ -68,9 +88,11 @@ def hide_in_words(words: Iterable[str], values: dict[str, str]) -> list[str]:
         option, equals, value = word.partition("=")
         is_option = re.fullmatch(r"--?[\w.-]+", option) is not None
         if is_option and equals:
-            hidden.append(f"{option}={hide_in_text(value, values, option)}")
+            hidden.append(f"{option}={_hide_in_argument(value, values, option)}")
+        elif re.fullmatch(r"-[a-z]*c", previous_option):  # a line of shell, as in `bash -c 'PGPASSWORD=... psql'`
+            hidden.append(hide_in_text(word, values))
         else:
-            hidden.append(hide_in_text(word, values, previous_option))
+            hidden.append(_hide_in_argument(word, values, "" if word.startswith("-") else previous_option))
         previous_option = word if is_option and not equals else ""
     return hidden
 
@@ -92,6 +114,17 @@ def reveal(text: str, values: Mapping[str, str]) -> str:
 def label_of(name: str) -> str:
     """Return `HUB_TOKEN` for `ZRUN_CREDENTIAL_HUB_TOKEN_5F1C09AB`."""
     return name.removeprefix(PREFIX).rpartition("_")[0]
+
+
+def _hide_in_argument(text: str, values: dict[str, str], option: str) -> str:
+    pair = _ASSIGNMENT.fullmatch(text)
+    if pair and _is_named_credential(pair["name"], pair["value"]) and not _is_named_credential(option, text):
+        return text[: pair.start("value")] + _refer(pair["name"], pair["value"], values) + pair["quote"]
+    return hide_in_text(text, values, option)
+
+
+def _is_placeholder(password: str) -> bool:
+    return password.startswith("{") or _VARIABLE.fullmatch(password) is not None or has_reference(password)
 
 
 def _is_named_credential(name: str, value: str) -> bool:
