@@ -126,6 +126,16 @@ def test_a_joined_node_stores_none_of_its_own_credentials_and_redacts_them(tmp_p
     assert VALUE in config.secrets.values()
 
 
+@pytest.mark.parametrize("launcher", ["torchrun", "accelerate launch", "deepspeed"])
+def test_a_job_is_not_named_after_a_leading_assignment(tmp_path, monkeypatch, capsys, launcher):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    assert main(["--dry-run", f"WANDB_API_KEY={VALUE}", "A=1", *launcher.split(), "train.py"]) == 0
+    shown = capsys.readouterr()
+    assert f"name: {launcher.split()[0]}\n" in shown.out
+    assert VALUE not in shown.out + shown.err
+
+
 def test_a_submission_to_slurm_stores_no_credential(tmp_path, spec, monkeypatch):
     monkeypatch.setattr(slurm, "_sbatch", lambda *_: slurm._AcceptedJob("7", "", {}))
     request = RenderRequest(spec, tmp_path / "job.yaml", "zrun", text="name: train\nrun: train.py\n")

@@ -5,12 +5,14 @@ takeover process use this. As with torchrun, each node gets the same command. Th
 the others join it.
 """
 
+import re
 import shlex
 import subprocess
 import uuid
 from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 from pathlib import Path
 from typing import Final
 
@@ -207,6 +209,8 @@ def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run
 
 def name_for(words: list[str]) -> str:
     """Return the default job name: that of the module or program, or of the script that a shell runs."""
+    # A leading `NAME=value` is no program, and its value may be a credential.
+    words = list(dropwhile(re.compile(r"[A-Za-z_]\w*=").match, words)) or [words[0].partition("=")[0]]
     script = next((word for word in words[:3] if word.endswith(".sh")), words[0])
     return to_job_name(words[1] if words[0] == "-m" and words[1:] else Path(script).stem)
 
