@@ -1,6 +1,7 @@
 """A submitted run in each state of its Slurm job, with a fake Slurm. tests/clusters has the real one."""
 
 import json
+import os
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from zrun.client.slurm_queue import QUERY_S
 from zrun.core.errors import Exit, ZrunError
 from zrun.core.run_dir import RunFolder
 from zrun.launch.skim import read_name
+from zrun.launch.supervisor.files import hold_lock
 
 __all__ = ["fake_slurm"]
 SUBMIT = ["launch", "--on", "slurm", "--detach", "job.yaml"]
@@ -121,6 +123,35 @@ def test_the_batch_script_itself_sees_the_runs_own_state(run, fake_slurm, monkey
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("SLURM_CLUSTER_NAME", "here")
     assert main(["wait", "--timeout", "1s"]) == Exit.PREEMPTED
+
+
+@pytest.mark.parametrize("run_state", ["", "PREEMPTED", "STOPPED"])
+def test_a_stop_after_scancel_removes_the_token_and_a_resume_makes_a_new_one(run, fake_slurm, capsys, run_state):
+    if run_state:
+        begin(run, run_state)
+    fake_slurm.jobs["7"]["JobState"] = "CANCELLED"
+    assert main(["stop"]) == 0
+    assert f"already {run_state or 'STOPPED'}" in capsys.readouterr().err
+    assert not run.token.exists()
+    assert main([*SUBMIT, f"--resume={run.job}"]) == 0
+    assert run.token.read_text()
+
+
+@pytest.mark.parametrize("slurm_state", ["RUNNING", None])
+def test_a_stop_leaves_the_token_unless_slurm_reports_the_end(run, fake_slurm, slurm_state):
+    begin(run, "FAILED")
+    fake_slurm.jobs["7"]["JobState"] = slurm_state
+    fake_slurm.answers = slurm_state is not None
+    assert main(["stop"]) == 0
+    assert run.token.exists()
+
+
+def test_a_stop_leaves_the_token_to_a_living_supervisor(run, fake_slurm):
+    begin(run, "STOPPED")
+    fake_slurm.jobs["7"]["JobState"] = "CANCELLED"
+    with os.fdopen(hold_lock(run)):
+        assert main(["stop"]) == 0
+    assert run.token.exists()
 
 
 def test_a_later_job_with_the_same_id_is_left_alone(run, fake_slurm):

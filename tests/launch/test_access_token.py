@@ -2,10 +2,13 @@
 
 import os
 import socket
+import threading
+import time
 from pathlib import Path
 
 import pytest
 
+from zrun.cli.main import main
 from zrun.client import slurm_record
 from zrun.client.lookup import read_token
 from zrun.coordinator.server import http
@@ -17,7 +20,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.launch import runs
 from zrun.launch.start.continued import prepare_resume
 from zrun.launch.supervisor import backend
-from zrun.launch.supervisor.files import retire_token
+from zrun.launch.supervisor.files import hold_lock, retire_token
 
 SHARED = "a-token-that-all-nodes-have"
 
@@ -101,6 +104,25 @@ def test_the_token_ends_with_its_job_and_a_resume_makes_a_new_one(folder, capfd,
     prepare_resume(folder, {}, {})
     assert read_token(folder) not in {"", token}
     assert not capfd.readouterr().err
+
+
+def test_wait_returns_once_the_token_is_gone_or_its_time_is_up(folder):
+    atomic_files.write_json(folder.spec_json, {"name": "train", "run": ["train.py"]})
+    atomic_files.write_json(folder.verdict_file, {"state": "SUCCEEDED"})
+    with os.fdopen(hold_lock(folder)) as supervisor_lock:
+        began = time.monotonic()
+        assert main(["wait", "--timeout", "100ms", str(folder.root)]) == 0
+        assert time.monotonic() - began < 20
+
+        def end_supervisor() -> None:
+            retire_token(folder)
+            supervisor_lock.close()
+
+        supervisor = threading.Timer(0.5, end_supervisor)
+        supervisor.start()
+        assert main(["wait", str(folder.root)]) == 0
+        assert not folder.token.exists()
+        supervisor.join()
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])

@@ -25,7 +25,7 @@ def secure_token(folder: RunFolder, given_token: str = "") -> None:
     `given_token` is one that other nodes already have. It takes the place of the run's own in any case.
     """
     if not reads.exists(folder.token, follow_links=False):  # the job had ended
-        if not given_token and backend.read(folder).port:  # see `retire_token`
+        if not given_token and backend.read(folder).port:  # see `withdraw_token`
             given_token = credential_store.read(folder.job).get(env.TOKEN) or token_from_env()
         replace_token(folder, given_token)
         return

@@ -50,15 +50,20 @@ def living_children(folder: RunFolder) -> dict[str, ProcessStat]:
 
 
 def retire_token(folder: RunFolder) -> None:
-    """Take the token out of the directory of a job that has ended, unless Slurm may requeue the job.
+    """Take the token out of the directory of a job that has ended, unless Slurm may requeue the job."""
+    with contextlib.suppress(OSError):
+        is_preempted_batch_job = read_state(folder) == JobState.PREEMPTED and slurm_record.read(folder) is not None
+        if not is_preempted_batch_job or slurm_record.is_stop_requested(folder):
+            withdraw_token(folder)
+
+
+def withdraw_token(folder: RunFolder) -> None:
+    """Take the token out of the run directory.
 
     Nodes that join by themselves may have been given this token, and come with it again at a resume. So such a run's
     token moves into the private state directory, and stays where it is if that fails.
     """
     with contextlib.suppress(OSError):
-        is_preempted_batch_job = read_state(folder) == JobState.PREEMPTED and slurm_record.read(folder) is not None
-        if is_preempted_batch_job and not slurm_record.is_stop_requested(folder):
-            return
         if backend.read(folder).port:
             token = "" if was_exposed(folder) else read_token(folder)
             credential_store.keep(folder.job, {env.TOKEN: token})

@@ -1,5 +1,6 @@
 """Starts a run's supervisor in the background, waits for the coordinator, and explains startup failures."""
 
+import math
 import subprocess
 import time
 from collections.abc import Callable
@@ -133,12 +134,12 @@ def _serves(target: Target) -> bool:
     return True
 
 
-def wait_for_end(folder: RunFolder) -> bool:
+def wait_for_end(folder: RunFolder, limit_s: float = math.inf) -> bool:
     """Wait for a finished job's supervisor to exit. Return False on timeout.
 
     If the supervisor was killed, wait for its children instead. They exit by themselves once the job is final.
     """
-    deadline = time.monotonic() + (LOCK_STAYS_S if is_network(folder.root) else ENDS_WITHIN_S)
+    deadline = time.monotonic() + min(limit_s, LOCK_STAYS_S if is_network(folder.root) else ENDS_WITHIN_S)
     while is_supervised(folder) or (read_state(folder) in FINAL and living_children(folder)):
         if time.monotonic() >= deadline:
             return False

@@ -1,5 +1,6 @@
 """`zrun stop`, `zrun save` and `zrun restart`: send the request to a live job's coordinator."""
 
+from contextlib import suppress
 from typing import Final
 
 import click
@@ -8,11 +9,17 @@ from zrun.cli.commands.job_choice import announce_choice
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.options import complete_job, coordinator_option, json_option, parse_duration
 from zrun.cli.output import console
+from zrun.client import slurm_queue
 from zrun.client.job import Job
-from zrun.client.lookup import Target, as_shown, find
+from zrun.client.lookup import Target, as_shown, find, is_supervised
+from zrun.client.slurm_commands import ENDED
 from zrun.core.errors import UsageError, ZrunError
+from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.decisions.views.command_forecast import Forecast, Saving, forecast_restart, forecast_stop
+from zrun.launch.runs import launch_lock
+from zrun.launch.supervisor.files import withdraw_token
 
 _HOW_IT_STOPS: Final = {
     Saving.YES: " after a save",
@@ -76,6 +83,8 @@ def _stop(target: Target, *, now: bool) -> Job:
 
     if not job.stop(now=now):
         console.say(f"zrun: {job.id} is already {job.status().state}")
+        if job.run_dir is not None and job.slurm_id:
+            _withdraw_left_token(RunFolder(job.run_dir))
     # A status has the key `slurm_job` while Slurm holds the run, and no coordinator answers for it.
     elif "slurm_job" not in status_before:
         console.say(f"zrun: stopping {job.id}{how}")
@@ -85,6 +94,19 @@ def _stop(target: Target, *, now: bool) -> Job:
     else:
         console.say(f"zrun: stopping {job.id} through its run directory, because its coordinator does not answer")
     return job
+
+
+def _withdraw_left_token(folder: RunFolder) -> None:
+    """Remove the token of a run whose Slurm job has ended without a supervisor to do so, as after `scancel`.
+
+    The lock keeps a launch from continuing the run meanwhile. A later one makes a new token, also after a requeue.
+    """
+    if not reads.exists(folder.token):
+        return
+    with suppress(UsageError), launch_lock(folder.root.parent):  # the runs directory may be read-only
+        standing = slurm_queue.look_up(folder)
+        if standing is not None and standing.slurm_state in ENDED and not is_supervised(folder):
+            withdraw_token(folder)
 
 
 def _say_what_is_kept(forecast: Forecast) -> None:
