@@ -47,6 +47,8 @@ startup failed.
 """
 LEAD_LOST: Final = -1
 """Another coordinator became the leader; this one becomes a follower."""
+LAST_REQUESTS_S: Final = 1.5
+"""How long an open dashboard gets to learn of its job's end, and to fetch the logs and incidents."""
 
 
 class Coordinator:
@@ -228,6 +230,10 @@ class Coordinator:
             return
         if number == signal.SIGTERM and running_jobs(self.cluster):
             self._shutdown_task = self._shutdown_task or asyncio.create_task(self._stop_after_saves())
+            return
+        if self.config.embedded and not self.cluster.unfinished_jobs and self.change_feed.has_readers:
+            self.log.info("shutting down after the dashboard's last requests", why=number.name)
+            asyncio.get_running_loop().call_later(LAST_REQUESTS_S, self._stop, STOPPED_BY_SIGNAL)
             return
         self.log.info("shutting down; jobs keep running", why=number.name)
         self._stop(STOPPED_BY_SIGNAL)

@@ -35,8 +35,12 @@ class ChangeFeed:
         """Stop tracking a job that was evicted from memory."""
         self._version_by_job.pop(job, None)
 
+    @property
+    def has_readers(self) -> bool:
+        return bool(self._readers)
+
     def close(self) -> None:
-        """End all streams before the server stops."""
+        """End all streams before the server stops. Each first gets the changes that it lacks, such as a job's end."""
         self._is_closed = True
         for reader in self._readers:
             reader.set()
@@ -62,14 +66,17 @@ class ChangeFeed:
         self._readers.add(wake)
         interruptions_at_start = self._interruptions
         try:
-            while not self._is_closed and interruptions_at_start == self._interruptions:
+            while interruptions_at_start == self._interruptions:
                 wake.clear()
+                is_last_batch = self._is_closed
                 batch = sorted((version, job) for job, version in self._version_by_job.items() if version > after)
                 if batch or idle_s is not None:
                     if not allowed():
                         return
                     after = batch[-1][0] if batch else after
                     yield batch
+                if is_last_batch:
+                    return
 
                 with suppress(TimeoutError):
                     async with asyncio.timeout(idle_s):
