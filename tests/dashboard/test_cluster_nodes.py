@@ -143,9 +143,9 @@ def test_the_page_gives_its_age_while_the_coordinator_is_frozen(own_show, open_p
 
 def test_a_viewer_gets_no_buttons(show, open_page):
     page = open_page(show)
-    page.context.clear_cookies()
     viewer = page.context.new_page()
-    page.close()
+    page.close()  # first, because without its cookie it would navigate to the login while it is being closed
+    viewer.context.clear_cookies()
     viewer.goto(f"{show.served.address}/login#token={derive_scoped_token(show.served.token, Grant(Scope.VIEWER))}")
     viewer.wait_for_url(lambda url: "/login" not in url)
     viewer.goto(f"{show.served.address}/{NODES}")
