@@ -125,16 +125,11 @@ class Stage:
         return process.returncode
 
     def become(
-        self,
-        *flags: str,
-        arguments: tuple[str, ...] = ("train.py",),
-        when_ready: Callable[[socket.socket], object] | None = None,
-        hurries: bool = True,
+        self, *flags: str, arguments: tuple[str, ...] = ("train.py",), when_ready: Callable[[], object] | None = None
     ) -> int:
         """The script, run by a standby that has imported everything before it became the rank."""
         ours, theirs = socket.socketpair()
-        if hurries:
-            ours.send(b"hurry")
+        ours.send(b"hurry")
         command = [sys.executable, "-m", "zrun.worker.standby", str(self.folder), *flags, str(theirs.fileno())]
         process = subprocess.Popen(command, env=self.variables(0), cwd=self.folder, pass_fds=[theirs.fileno()])
         self.started.append(process)
@@ -142,7 +137,7 @@ class Stage:
         with ours:
             assert (status := ours.recv(100)) == b"ready\n", status
             if when_ready is not None:
-                when_ready(ours)
+                when_ready()
             page = syscalls.anonymous_file("page")
             os.write(page, json.dumps({"env": self.variables(0), "argv": arguments}).encode())
             os.lseek(page, 0, os.SEEK_SET)

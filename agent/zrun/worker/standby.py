@@ -6,10 +6,7 @@ imports the user's code. startup/preload.py decides what it may import, and star
 Imports dominate the restart of a small job. A fork server would use less memory, but native thread pools do not
 reliably survive a fork, and all ranks would share one /proc/PID/environ. So the shim keeps one standby per rank,
 outside the job's cgroup. It has the rank's environment from the start, because libraries read RANK and OMP_NUM_THREADS
-at import. Compilation is not prepared.
-
-A standby uses no GPU while the job trains. After a fault, it may create its CUDA context while the old rank exits
-(startup/early_context.py).
+at import. The CUDA context and compilation are not prepared.
 
 If the attempt fails before the standby is ready, the shim asks it to hurry. On a job's only node, the standby then
 finishes its imports at full speed, which is faster than a cold start. On several nodes, it stops after the current
@@ -42,8 +39,6 @@ with without_script_dir():
     from zrun.worker.startup.preload import NotPreloadableError, Preload
 
 _MAX_MESSAGE_BYTES: Final = 4096
-_HOLD_GPU_S: Final = 60.0
-"""How long a standby keeps a GPU open for a restart. The node may be out of the job, and its GPU may need a reset."""
 
 
 def main(arguments: list[str]) -> None:
@@ -67,18 +62,12 @@ def main(arguments: list[str]) -> None:
         return
     shim_socket.sendall(b"ready\n")
 
-    # The shim's first message comes after a fault. It stays unread here.
-    if preload.context is not None and hears_within(shim_socket, None):
-        preload.context.open()
-
     # Wait for the activation, which carries up to two descriptors (see `_activate`).
     descriptors: list[int] = []
     while not descriptors:  # a request to hurry has none
-        if preload.context is not None and not hears_within(shim_socket, _HOLD_GPU_S):
-            shim_socket.shutdown(socket.SHUT_RD)  # an activation has either arrived by now, or fails in the shim
         message, descriptors, _, _ = socket.recv_fds(shim_socket, _MAX_MESSAGE_BYTES, 2)
         if not message:
-            return  # the shim has exited or no longer needs a standby, or no restart has come
+            return  # the shim has exited or no longer needs a standby
     shim_socket.close()
     _activate(descriptors, preload)
 

@@ -123,7 +123,7 @@ STANDBY: Final = Block(
     job.Standby,
     (
         Field("enabled", BOOLEAN, "Keep a process ready for each rank's restart, with the script's imports done."),
-        Field("cuda", FALSE, "Only `false` is accepted, because a standby uses no GPU while the job trains."),
+        Field("cuda", FALSE, "Only `false` is accepted, because a standby never initializes CUDA."),
         Field("max_memory", SIZE, "Keep no standbys if one rank's imports need more memory than this."),
         Field("paced", BOOLEAN, "While all CPUs are busy, limit a standby's imports to about 1 % of one CPU."),
     ),

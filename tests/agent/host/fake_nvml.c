@@ -27,9 +27,6 @@ static u64 state(long gpu, const char *name) {
 }
 
 int nvmlInitWithFlags(u32 flags) { return state(FAULTY, "init"); }
-int nvmlInit_v2(void) { return nvmlInitWithFlags(0); }
-int nvmlShutdown(void) { return 0; }
-int nvmlDeviceGetHandleByPciBusId_v2(const char *id, long *gpu) { return sscanf(id, "%*x:%lx", gpu) != 1; }
 int nvmlDeviceGetCount_v2(u32 *count) { *count = 2; return 0; }
 int nvmlDeviceGetHandleByIndex_v2(u32 index, long *gpu) { *gpu = index + 1; return state(*gpu, "handle"); }
 int nvmlDeviceGetUUID(long gpu, char *text, u32 size) { snprintf(text, size, "GPU-%ldabc", gpu - 1); return 0; }

@@ -139,18 +139,6 @@ def test_a_request_for_a_reset_is_read_as_soon_as_its_xid_arrives(set_gpu, monke
 
 
 @needs_compiler
-@pytest.mark.parametrize(("standbys", "occupied"), [(0, [1]), (2, [1]), (6, [])])
-def test_a_restart_does_not_wait_for_the_standbys_contexts(set_gpu, monkeypatch, standbys, occupied):
-    async def scenario(monitor, _changed):
-        await first_sample(monitor)
-        assert await monitor.wait_for_release({0: 0, 1: 0}, standbys) == occupied
-
-    monkeypatch.setattr(gpu_monitor, "RELEASE_S", 1.0)
-    set_gpu("used", 3 * (700 << 20))
-    monitored(GpuMonitor, scenario)
-
-
-@needs_compiler
 def test_a_restart_waits_for_gpu_memory(set_gpu):
     async def scenario(monitor, _changed):
         await first_sample(monitor)

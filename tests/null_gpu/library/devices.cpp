@@ -131,19 +131,12 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
 }
 int cuInit(unsigned) { return initialize(), 0; }
 int cuDeviceGet(int* device, int index) { return *device = index, 0; }
-int cuDriverGetVersion(int* version) { return cudaDriverGetVersion(version); }
-int cuDeviceGetCount(int* devices) { return state().initialized ? cudaGetDeviceCount(devices) : cudaErrorInitializationError; }
-int cuDeviceGetAttribute(int* value, int attribute, int) {
-  return *value = attribute == cudaDevAttrComputeMode ? setting("NULL_GPU_COMPUTE_MODE") : 0, 0;
-}
-int cuDeviceGetPCIBusId(char* text, int size, int device) { return snprintf(text, size, "0000:%02x:00.0", device + 1), 0; }
 int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* active) {
   Lock lock;
   return *flags = 0, *active = state().has_context[device], 0;
 }
 // A context's handle is the address of its device's entry in `has_context`.
 int cuDevicePrimaryCtxRetain(bool** context, int device) {
-  if (const int error = setting("NULL_GPU_RETAIN_ERROR")) return error;
   const int previous = std::exchange(current_device, device);
   use_device();
   current_device = previous;
@@ -154,7 +147,6 @@ int cuCtxSetCurrent(bool* context) {
   count(__func__);
   return current_device = context ? context - state().has_context : 0, 0;
 }
-int cuDevicePrimaryCtxRelease_v2(int device) { return state().has_context[device] = false, 0; }
 int cuThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) { return std::swap(*mode, capture_mode), 0; }
 
 // cuBLAS

@@ -166,7 +166,7 @@ def test_the_imports_of_a_projects_modules_are_preloaded_while_its_code_is_plain
 
 @pytest.mark.parametrize("is_standby_ready", [False, True])
 def test_a_patch_that_an_edit_adds_to_a_projects_module_comes_before_the_next_import(job, is_standby_ready):
-    def edit(_shim=None):
+    def edit():
         job.script(HELPERS + "patch()", "helpers.py")
 
     write_project(job, between="import helpers")

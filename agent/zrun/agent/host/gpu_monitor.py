@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import importlib.metadata
-import math
 import subprocess
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -24,8 +23,6 @@ RELEASE_S: Final = 30.0
 """How long a restart waits for the previous attempt's GPU memory."""
 _RELEASE_POLL_S: Final = 0.05
 _MEMORY_SLACK_BYTES: Final = 1 << 30
-_CONTEXT_BYTES: Final = 1 << 30
-"""The most that a standby's CUDA context is expected to take."""
 
 
 class GpuSample(msgspec.Struct, frozen=True):
@@ -113,19 +110,17 @@ class GpuMonitor:
     def memory_used(self, selection: str | None = None) -> dict[int, int]:
         return {gpu.index: gpu.memory_used_bytes for gpu in self.sample.seen_with(selection).gpus}
 
-    async def wait_for_release(self, baseline: Mapping[int, int], standbys: int = 0) -> list[int]:
-        """Wait until each GPU's used memory is back near its `baseline`, in bytes. Return the GPUs that time out.
-
-        Each of the `standbys` may have created a context by now, and they are spread evenly over the GPUs.
-        """
-        slack = _MEMORY_SLACK_BYTES + math.ceil(standbys / max(1, len(baseline))) * _CONTEXT_BYTES
+    async def wait_for_release(self, baseline: Mapping[int, int]) -> list[int]:
+        """Wait until each GPU's used memory is back near its `baseline`, in bytes. Return the GPUs that time out."""
         occupied_gpus: list[int] = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_S):
                 while not self.sample.problem:  # a failed driver gives no readings to wait for
                     await self.refresh()
                     used = self.memory_used()
-                    occupied_gpus = [gpu for gpu, before in baseline.items() if used.get(gpu, 0) > before + slack]
+                    occupied_gpus = [
+                        gpu for gpu, before in baseline.items() if used.get(gpu, 0) > before + _MEMORY_SLACK_BYTES
+                    ]
                     if not occupied_gpus:
                         break
                     await asyncio.sleep(_RELEASE_POLL_S)

@@ -192,7 +192,7 @@ class Launcher:
         job = self._job
         gpu_monitor = self._hardware.gpu_monitor
         if gpu_monitor is not None:
-            for index in await gpu_monitor.wait_for_release(self._gpu_baseline, len(self.ranks.all_standby_pids)):
+            for index in await gpu_monitor.wait_for_release(self._gpu_baseline):
                 job.warn(f"GPU {index} on {job.node} has less free memory than before the previous attempt")
             self._gpu_baseline = gpu_monitor.memory_used(self.select_gpus(plan))
         job.feed(e.GpusReady(plan.attempt))

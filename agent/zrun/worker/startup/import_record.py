@@ -32,7 +32,6 @@ from zrun.core.release import stamp
 from zrun.core.strings.redact import Redactor
 from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
-from zrun.worker.startup.early_context import CudaStart, CudaStartRecorder
 from zrun.worker.startup.own_code import Executed, OwnCodeTracker, users_file
 
 FILE: Final = "imports-{}.json"
@@ -74,7 +73,6 @@ class ImportRecord:
     """The changes to the environment up to the first step, without secrets. None if no step has completed."""
     executed: list[list[Executed]] = field(default_factory=list)
     """For each of the `imports`, the user's code that has run since the one before. Empty up to zrun 0.11."""
-    cuda: CudaStart | None = None
 
     @staticmethod
     def read(path: Path) -> "ImportRecord":
@@ -83,8 +81,7 @@ class ImportRecord:
             stored = json.loads(read_own(path))
             imports = [Import(**fields) for fields in stored["imports"]]
             executed = [[Executed(*fields) for fields in files] for files in stored.get("executed", ())]
-            cuda = CudaStart(**stored["cuda"]) if stored.get("cuda") else None
-            return ImportRecord(imports, stored["zrun_modules"], stored["variables"], executed, cuda)
+            return ImportRecord(imports, stored["zrun_modules"], stored["variables"], executed)
         except (OSError, ValueError, TypeError, KeyError):
             return ImportRecord()
 
@@ -169,7 +166,6 @@ class ImportRecorder:
         self._path = path
         self._state = ProcessState(own_modules.script_dir())
         self._own_code = OwnCodeTracker()
-        self._cuda_start = CudaStartRecorder()
         self._imports: list[_SeenImport] = []
         self._zrun_modules = [name for name in sys.modules.copy() if name.startswith("zrun.")]
         self._written_count = 0
@@ -249,10 +245,7 @@ class ImportRecorder:
                 latest = {}
 
         final_variables = without_secrets(self._state.variables()) if self._done else None
-        cuda = self._cuda_start.finish() if self._done else None
-        if cuda is not None and without_secrets(cuda.variables) != cuda.variables:
-            cuda = None
-        record = ImportRecord(imports, [*self._zrun_modules], final_variables, executed, cuda)
+        record = ImportRecord(imports, [*self._zrun_modules], final_variables, executed)
         atomic_files.write_bytes(self._path, json.dumps(stamp(asdict(record))).encode(), durable=False)
 
 

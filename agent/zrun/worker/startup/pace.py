@@ -118,11 +118,11 @@ class Pacer:
         return sum(int(row[column]) for row in rows if row and row[0] in self._cpus for column in columns) / TICKS_S
 
 
-def hears_within(shim_socket: socket.socket, seconds: float | None) -> bool:
-    """Return whether the shim has sent anything or closed its socket by then, or wait for that. It stays unread."""
+def hears_within(shim_socket: socket.socket, seconds: float) -> bool:
+    """Return whether the shim has sent anything or closed its socket by then. The message stays unread."""
     poller = select.poll()  # select.select refuses a descriptor above 1023
     poller.register(shim_socket, select.POLLIN)
-    return bool(poller.poll(None if seconds is None else seconds * 1000))
+    return bool(poller.poll(seconds * 1000))
 
 
 def _read_times() -> tuple[float, float]:

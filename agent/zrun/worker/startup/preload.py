@@ -19,7 +19,6 @@ from typing import Final
 from zrun.core import env
 from zrun.watch.rank.context import RankContext
 from zrun.worker.startup import own_code, seeds
-from zrun.worker.startup.early_context import EarlyContext
 from zrun.worker.startup.hidden_imports import HiddenImports, ImportEffects
 from zrun.worker.startup.import_record import (
     Import,
@@ -67,8 +66,6 @@ class Preload:
         """What the imports have read and changed in this process, apart from sys.modules."""
         self._plain_code: set[own_code.Executed] = set()
         """The user's code on whose being plain the imports rely."""
-        self.context: EarlyContext | None = None
-        """The CUDA context that this standby may create after a fault, if any."""
 
     def load(
         self, left_out: Collection[str], *, same_rank: bool, must_stop: Callable[[], bool] = lambda: False
@@ -80,19 +77,12 @@ class Preload:
         """
         record = ImportRecord.read(self._record_path)
         state = ProcessState(script_dir=None)
-        initial_env = env.snapshot()
         initial_path = [*sys.path]
         initial_finders = [*sys.meta_path]
 
         self._import_libraries(record, state, left_out, same_rank=same_rank, must_stop=must_stop)
         if "torch" in sys.modules:
             self._import_zrun(record.zrun_modules)
-        if same_rank and record.cuda is not None and self._first_repeated is not None:
-            # Before CUDA's start, only the imports that were repeated here may have changed the rank's environment.
-            set_by_imports = self._effects.variables | self._effects.late_variables
-            is_repeatable = record.cuda.variables.items() <= set_by_imports.items()
-            if is_repeatable and not record.cuda.misses_driver_setting(record.variables or {}):
-                self.context = EarlyContext(record.cuda, initial_env, record.variables or {})
 
         # Note what the libraries have added to sys.path and sys.meta_path, so that `hide` can take it out too.
         self._effects.paths = [(index, entry) for index, entry in enumerate(sys.path) if entry not in initial_path]
@@ -193,8 +183,6 @@ class Preload:
         # An edit may have added a patch. The new interpreter records the imports again.
         if not all(code.is_current() for code in self._plain_code):
             start_over()
-        if self.context is not None:
-            self.context.hand_over(rank, start_over)
 
         names = [name for name in sys.modules if name not in self._initial_modules and not is_standard(name)]
         modules = {name: sys.modules.pop(name) for name in names}

@@ -1684,18 +1684,6 @@ _ON_REQUEST: Final = (
         essential=True,
     ),
     Feature(
-        "standby-context",
-        modules=("os",),
-        installer=None,
-        without="a standby does not create its CUDA context in advance",
-        hooks=(
-            Hook("os.putenv", "Notes a variable that is set before CUDA starts", Kind.AUDIT),
-            Hook("os.unsetenv", "Notes a variable that is removed before CUDA starts", Kind.AUDIT),
-            Hook("os.fork", "Notes a fork before CUDA starts", Kind.AUDIT),
-        ),
-        on_device=True,
-    ),
-    Feature(
         "drill",
         modules=_OPTIMIZER,
         installer=None,
