@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tests.support.restart.starts import settings_of
 from tests.worker.hooked import install
 
 from zrun.core import env
@@ -39,7 +40,7 @@ class Job:
         folder.mkdir(parents=True, exist_ok=True)
         self._monkeypatch.setenv(env.ATTEMPT_DIR, str(folder))
         self._monkeypatch.setenv("GROUP_RANK", str(place))
-        rank = RankContext(place, 1, attempt, RankSettings(requested_attempt=requested, **settings))
+        rank = RankContext(place, 1, attempt, settings_of(attempt, requested_attempt=requested, **settings))
         rank.heartbeat = SimpleNamespace(completed_step=self.steps.__len__, has_flag=lambda _: False)
         rank.warn = self.warnings.append
         rank.report_risk = partial(self._report_risk, rank.report_risk)

@@ -19,7 +19,7 @@ from zrun.wire.order import Down
 from zrun.wire.profile import Profiled
 from zrun.wire.report import Examined, Hello, Lines, NodeReport, Secrets, Up
 
-PROTOCOL: Final = 5
+PROTOCOL: Final = 6
 """Raise it in a release that changes a message. An agent and a coordinator with different values do not connect."""
 LARGEST_UP: Final = 4 << 20
 """Bytes; a larger frame from an agent is refused."""

@@ -98,10 +98,10 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """The latest attempt that the user has requested, or 0 if unknown. All later ones are automatic restarts."""
     late_error: tuple[int, int] | None = None
     """An attempt and a step. If the script has saved its weights there, this attempt must not start over."""
-    restart_requested: bool = False
-    """The job asks for restarts after the fault that has led to this attempt."""
-    is_launch_unasked: bool = False
-    """A requeue or a repeated command has led to this attempt, and the user has not asked for a resume."""
+    fatal_risks: list[str] = []
+    """The codes of the risks for which the ranks end this attempt; see decisions/job/recovery/fatal_risks.py."""
+    fatal_at_restart: list[str] = []
+    """Those for which they would end an automatic restart of it."""
 
     @property
     def has_uneven_nodes(self) -> bool:

@@ -77,7 +77,7 @@ def yields_on_late_error(play):
 
 
 def yields_on_another_loss(play):
-    return plan_after_late_error(play).restart_requested
+    return "training-reset" not in plan_after_late_error(play).fatal_risks
 
 
 PROTECTIONS = [

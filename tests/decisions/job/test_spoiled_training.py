@@ -61,4 +61,4 @@ def test_the_ranks_learn_whether_the_user_has_asked_for_a_resume(request_, is_in
     ):
         play.given(command)
     plan = play.given(heard("a", "idle", 1), After(5.0)).job.nodes["a"].order.run
-    assert (plan.attempt, plan.is_launch_unasked) == (2, bool(request_))
+    assert (plan.attempt, "training-state-lost" in plan.fatal_risks) == (2, bool(request_))

@@ -7,6 +7,7 @@ import torch
 from tests.golden.records.conftest import each_release, last_checkpoint
 from tests.support.golden.releases import version_of
 
+from zrun.core.diagnosis.risks import STATE_LOST
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify.step_recorder import StepRecorder
@@ -18,6 +19,7 @@ from zrun.state.disk.after_load import read_progress
 from zrun.state.session.run_seed import RunSeed
 from zrun.state.session.updates import Updates
 from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import RankContext
 
 each_record = each_release("records-variables", since=(0, 8))
 
@@ -102,7 +104,7 @@ def test_a_loss_that_was_not_reported_is_compared(run, context, factor, risks):
 
 @each_record
 def test_only_a_save_that_lists_lost_objects_stops_a_restart(progress, monkeypatch):
-    context = MagicMock(is_automatic_restart=True, settings=RankSettings(), drill_tracer=None)
+    context = RankContext(0, 1, 2, RankSettings(fatal_risks=[STATE_LOST]))
     monkeypatch.setattr(lost_state, "end_job", end_job := MagicMock())
     saved = progress.session["variables"]
     assert saved["unsaved"]

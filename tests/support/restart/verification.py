@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 import torch
+from tests.support.restart.starts import settings_of
 
 from zrun.core import env
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import create_heartbeat
 from zrun.core.ipc.heartbeat_writer import HeartbeatWriter
-from zrun.core.ipc.settings import RankSettings
 from zrun.core.run_dir import RunFolder
 from zrun.formats.batches.records import RecordWriter
 from zrun.restart.script_saves import hooks
@@ -99,7 +99,7 @@ def start(tmp_path, monkeypatch, install):
             earlier.end()
         monkeypatch.setenv(env.ATTEMPT_DIR, str(node / f"attempt-{number}"))
         monkeypatch.setenv(env.RESTART_ARGS_DECIDED, "")
-        here = RankContext(rank, world_size, number, RankSettings(**settings))
+        here = RankContext(rank, world_size, number, settings_of(number, **settings))
         create_heartbeat(block := node / f"heartbeat-{number}-{rank}", rank, number, 0.0)
         here.heartbeat = HeartbeatWriter(block)
         blocks.append(here.heartbeat._map)

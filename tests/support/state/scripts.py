@@ -7,9 +7,10 @@ from contextlib import suppress
 from textwrap import dedent, indent
 from unittest.mock import patch
 
+from tests.support.restart.starts import settings_of
+
 from zrun.core.hooks.table import FEATURES
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
-from zrun.core.ipc.settings import RankSettings
 from zrun.watch.hook_installer import install_feature
 from zrun.watch.pytorch import backward_loss
 from zrun.watch.rank import context
@@ -85,7 +86,7 @@ class Run:
 
         notes = self.folder / f"notes{self.number}"
         writer = RankEventWriter(notes, None)
-        options = RankSettings(**{"strict": True, "save_initial": False} | settings)
+        options = settings_of(self.number, **{"strict": True, "save_initial": False} | settings)
         rank = context.RankContext(0, 1, self.number, options, event_writer=writer)
         variables = {"ZRUN_RUN_DIR": str(self.folder), "ZRUN_CHECKPOINT_DIR": str(self.folder / "checkpoints")}
         with (

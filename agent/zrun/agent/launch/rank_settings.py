@@ -58,9 +58,9 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         secrets=list(spec.secrets),
         has_outside_ranks=plan.has_outside_ranks,
         requested_attempt=plan.requested_attempt,
-        is_launch_unasked=plan.is_launch_unasked,
         late_error=list(plan.late_error or ()),
-        restarts_requested=plan.restart_requested,
+        fatal_risks=list(plan.fatal_risks),
+        fatal_at_restart=list(plan.fatal_at_restart),
     )
 
 

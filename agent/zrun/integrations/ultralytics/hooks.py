@@ -141,8 +141,7 @@ class _Trainings:
         """End a restart that nobody has asked for, if the fault came after the last epoch."""
         interrupted = self._interrupted_call
         progress = None if interrupted is None else self._judge(interrupted)
-        is_unasked = self._rank.is_automatic_restart and not self._rank.settings.restarts_requested
-        if interrupted is not None and progress is Progress.FINISHED and is_unasked:
+        if interrupted is not None and progress is Progress.FINISHED and self._rank.is_fatal(TRAINING_REPEATED):
             weights = interrupted.last.parent
             what = f"Ultralytics had finished its last epoch, and has saved its weights in {weights}"
             validation = shlex.join(["yolo", "val", f"model={weights / 'best.pt'}"])

@@ -250,7 +250,7 @@ class Edits:
             return
         if self.changes.unreadable:
             rank.warn(f"zrun could not read {format_list(self.changes.unreadable, 3)} to look for an edit")
-        if must_be_equal and self.changes.files:
+        if must_be_equal and self.changes.files and rank.is_fatal(FILES_EDITED):
             hint = _HINT.format(resume=quote_command("resume", env.get(env.JOB)))
             end_job(rank, FILES_EDITED, _describe(self.changes), hint)
 

@@ -20,6 +20,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from zrun.core.diagnosis.risks import TRAINING_RESET
 from zrun.core.guard import Guard
 from zrun.core.host.probe_files import stat_new_file
 from zrun.core.host.procfs import list_files_open_for_writing
@@ -31,7 +32,6 @@ from zrun.formats.script_saves.originals import Originals, Version, version_of
 from zrun.restart.script_saves.own_files import is_the_scripts
 from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS
 from zrun.restart.script_saves.tracker import Tracker
-from zrun.restart.verify.beginning import is_reset_fatal
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation
@@ -79,7 +79,7 @@ class OriginalKeeper:
         requested_attempt = self._rank.settings.requested_attempt
         entries = [entry for entry in tracker.entries if entry["attempt"] > requested_attempt]
         first_attempt = originals.find_open_restart(entries)
-        may_spoil_training = bool(tracker.earlier_files) and is_reset_fatal(self._rank)
+        may_spoil_training = bool(tracker.earlier_files) and self._rank.is_fatal(TRAINING_RESET)
         may_spoil_training |= any(entry["event"] == "session" for entry in tracker.entries)  # see audit/lost_state.py
         if first_attempt is not None or self._rank.settings.late_error or may_spoil_training:
             with self._guard:

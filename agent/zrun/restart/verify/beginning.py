@@ -31,11 +31,6 @@ _FAR_FACTOR: Final = 1.5
 _HINT: Final = "make the script restore {part}, and run {resume}. That also goes on without a change, with a warning"
 
 
-def is_reset_fatal(rank: RankContext) -> bool:
-    """Whether this attempt ends if it turns out to be back at the job's beginning."""
-    return rank.is_automatic_restart and not rank.settings.restarts_requested and rank.drill_tracer is None
-
-
 class BeginningCheck:
     """Keeps `record` up to date, and compares a resume with it."""
 
@@ -162,7 +157,7 @@ class BeginningCheck:
 
     def _stop(self, what: str, part: str) -> None:
         """End an automatic restart. After any other resume, say that the next one would be ended."""
-        if is_reset_fatal(self._rank):
+        if self._rank.is_fatal(TRAINING_RESET):
             end_job(self._rank, TRAINING_RESET, what, _HINT.format(part=part, resume=describe_resume_command()))
-        if not self._rank.settings.restarts_requested and self._rank.drill_tracer is None:
+        if self._rank.is_fatal_at_restart(TRAINING_RESET):
             self._training.protection_reporter.note_stop(f"the script does not restore {part}")

@@ -26,7 +26,7 @@ def record_lost(context: RankContext, variables: dict[str, Any], names: list[str
     variables.pop(LOST, None)
     if names:
         variables[LOST] = names
-    is_fatal = bool(names) and context.drill_tracer is None
+    is_fatal = bool(names) and context.is_fatal_at_restart(STATE_LOST)
     reason = f"a restart would lose {format_list(names, _MAX_NAMED)}" if is_fatal else ""
     training_of(context).protection_reporter.note_stop(reason)
 
@@ -43,9 +43,8 @@ def end_if_lost(context: RankContext, variables: Mapping[str, Any], step: int) -
 
 
 def end_for_loss(context: RankContext, lost: Iterable[str], step: int) -> None:
-    """End a resume from `step` that the user has not asked for. A drill goes on, to show the difference."""
-    is_unasked = context.settings.is_launch_unasked or context.is_automatic_restart
-    if not is_unasked or context.drill_tracer is not None:
+    """End a resume from `step` that the user has not asked for."""
+    if not context.is_fatal(STATE_LOST):
         return
     exemptions = Exemptions()
     if names := [name for name in lost if not exemptions.covers(name)]:

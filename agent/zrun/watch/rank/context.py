@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zrun.core import env
 from zrun.core.batches.batch_id import BatchId
 from zrun.core.diagnosis.risk_consequences import describe_risk
-from zrun.core.diagnosis.risks import ONLY_REPORTED, ResumeRiskError
+from zrun.core.diagnosis.risks import ONLY_REPORTED, SPOILING_RESTART, ResumeRiskError
 from zrun.core.guard import Guard
 from zrun.core.host.private_files import open_append
 from zrun.core.ipc import meetings
@@ -161,6 +161,18 @@ class RankContext:
     def is_automatic_restart(self) -> bool:
         """Whether zrun has begun this attempt by itself, and not for a launch, a requeue or a command."""
         return 0 < self.settings.requested_attempt < self.attempt
+
+    def is_fatal(self, risk: str) -> bool:
+        """Whether this attempt must end if it finds the risk."""
+        return risk in self.settings.fatal_risks and not self._drills_through(risk)
+
+    def is_fatal_at_restart(self, risk: str) -> bool:
+        """Whether an automatic restart of this attempt would end if it found the risk."""
+        return risk in self.settings.fatal_at_restart and not self._drills_through(risk)
+
+    def _drills_through(self, risk: str) -> bool:
+        """A drill lets a restart spoil the training, to show the difference."""
+        return self.drill_tracer is not None and risk in SPOILING_RESTART
 
     def detach_after_fork(self) -> None:
         """Detach a forked child from the rank."""

@@ -85,12 +85,12 @@ class RankSettings:
     """An earlier attempt's process group had ranks that belong to no node of this job."""
     requested_attempt: int = 0
     """The latest attempt that the user has requested, or 0 if unknown. All later ones are automatic restarts."""
-    is_launch_unasked: bool = False
-    """A requeue or a repeated command has led to this attempt, and the user has not asked for a resume."""
     late_error: list[int] = field(default_factory=list)
     """An attempt and a step, or empty. If the script has saved its weights there, this attempt must not start over."""
-    restarts_requested: bool = False
-    """The job asks for restarts, so it would go on after a fault without zrun too."""
+    fatal_risks: list[str] = field(default_factory=list)
+    """The codes of the risks for which the rank ends this attempt; see decisions/job/recovery/fatal_risks.py."""
+    fatal_at_restart: list[str] = field(default_factory=list)
+    """Those for which it would end an automatic restart of it."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

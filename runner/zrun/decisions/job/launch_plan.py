@@ -2,6 +2,7 @@
 
 from zrun.decisions.job.membership.nodes import is_unacknowledged
 from zrun.decisions.job.membership.placement import count_ranks
+from zrun.decisions.job.recovery.fatal_risks import classify_start, list_fatal_risks
 from zrun.decisions.job.recovery.outside_ranks import has_outside_ranks
 from zrun.decisions.job.recovery.requests import asks_for_restarts, find_cause
 from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
@@ -17,6 +18,14 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
     spec = job.spec
     if spec is None:
         raise AssertionError("cannot build a launch plan without a job spec")
+
+    are_restarts_wanted = asks_for_restarts(job, find_cause(job, current))
+    start = classify_start(
+        is_automatic=0 < current.requested_attempt < current.number,
+        asks_for_restarts=are_restarts_wanted,
+        is_launch_unasked=current.is_launch_unasked,
+    )
+    next_start = classify_start(is_automatic=True, asks_for_restarts=are_restarts_wanted)
 
     first_node = current.assignments[0]
     return LaunchPlan(
@@ -44,9 +53,9 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         after_fix=current.number == job.attempt_after_fix,
         has_outside_ranks=has_outside_ranks(job.attempts[:-1]),
         requested_attempt=current.requested_attempt,
-        is_launch_unasked=current.is_launch_unasked,
         late_error=None if current.late_error is None else (current.late_error.attempt, current.late_error.step),
-        restart_requested=asks_for_restarts(job, find_cause(job, current)),
+        fatal_risks=list_fatal_risks(start),
+        fatal_at_restart=list_fatal_risks(next_start),
     )
 
 

@@ -24,6 +24,7 @@ returns a `Decision` (decision.py):
 The other modules serve the time before and after that decision:
 
     faults.py, container_oom.py       record a fault, and tell what it was
+    fatal_risks.py                    says which risks end which kind of start
     spoiled_training.py               knows that the ranks would end, or have ended, a restart that spoils a training
     late_errors.py                    has the ranks end a restart that would repeat a training
     script_saves.py, save_wait.py     follow the script's own saves, and wait for the next one before a stop
