@@ -159,6 +159,7 @@ def test_the_copy_for_the_initial_checkpoint_is_freed_by_the_first_snapshot(trai
 def slow_allocation(monkeypatch):
     """Every slot counts as large, and gets its pages only once the event is set. Also returns who allocated them."""
     monkeypatch.setattr("zrun.state.snapshot.slot._PIECE_BYTES", mmap.PAGESIZE // 2)
+    monkeypatch.setattr("zrun.state.snapshot.slot._SPARE_BYTES", 0)
     released = threading.Event()
     threads = record_calls(
         monkeypatch, Slot, "allocate_piece", lambda _: released.wait(60) and threading.current_thread()

@@ -9,7 +9,7 @@ import torch
 
 from zrun.state.memory import preparation as slot_preparation
 from zrun.state.memory.measurements import SlotState
-from zrun.state.snapshot.slot import Slot
+from zrun.state.snapshot.slot import Slot, read
 
 CUDA = torch.device("cuda", 1)
 
@@ -47,3 +47,25 @@ def test_pinning_rests_after_each_piece_and_can_be_stopped_and_continued(tmp_pat
 
     slot.release()
     assert runtime.cudaHostUnregister.call_count == runtime.cudaHostRegister.call_count
+
+
+def test_a_large_slot_keeps_its_mapping_and_its_snapshot_when_the_state_grows_a_little(tmp_path, monkeypatch):
+    monkeypatch.setattr("zrun.state.snapshot.slot._PIECE_BYTES", 1 << 20)
+    path = tmp_path / "slot"
+    path.touch()
+    state = [torch.ones(4 << 20, dtype=torch.uint8)]
+    slot = Slot(str(path))
+    slot.reserve(state)
+    mapping = slot._buffer
+
+    state.append(torch.ones(25_000, dtype=torch.uint8))
+    slot.reserve(state)
+    assert slot._buffer is mapping
+    slot.fill(state)
+    slot.seal({"step": 7})
+
+    state.append(torch.ones(25_000, dtype=torch.uint8))
+    after_restart = Slot(str(path))
+    after_restart.prepare(state, keep_content=True)
+    assert not after_restart.is_allocated, "it is mapped, and can be prepared in the background"
+    assert read(str(path))["step"] == 7

@@ -37,6 +37,8 @@ from zrun.watch.objects.host_memory import HostBuffer
 
 _PIECE_BYTES: Final = 64 << 20
 """A slot up to this size is allocated and pinned at once. A larger one is allocated in such pieces."""
+_SPARE_BYTES: Final = 1 << 20
+"""A large slot's room to grow, as by a loader's generator states. A new mapping would have to be pinned again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +254,13 @@ class Slot:
     def _must_grow(self, size: int) -> bool:
         return Path(self.path).stat().st_size - SEAL.size < size
 
+    def _with_spare_room(self, size: int) -> int:
+        """A file that is large enough may hold a snapshot, so it does not grow for the spare room alone."""
+        if self._must_grow(size):
+            return size + _SPARE_BYTES
+        file_pages = (Path(self.path).stat().st_size - SEAL.size) // mmap.PAGESIZE
+        return min(size + _SPARE_BYTES, file_pages * mmap.PAGESIZE)
+
     def _map(self, size: int, tensors: Sequence[torch.Tensor]) -> None:
         """Map the file. An earlier attempt's pages are reused: allocating takes several times as long as a copy."""
         self.release()
@@ -259,6 +268,9 @@ class Slot:
         flags = mmap.MAP_SHARED
         if is_small:
             flags |= getattr(mmap, "MAP_POPULATE", 0)
+
+        if not is_small:
+            size = self._with_spare_room(size)
 
         with Path(self.path).open("r+b") as file:
             lock_for_mapping(file.fileno())  # so that no other process frees the file while it is mapped
