@@ -173,6 +173,48 @@ def test_a_schedule_with_restarts_of_its_own_goes_on(begin):
     assert follow(begin(2).load(), cyclic, range(14, 19)).outcome[2] == []
 
 
+def by_epoch(*rates):
+    """A schedule with one rate for each epoch of five steps."""
+    return lambda step: rates[step // 5]
+
+
+def train_epochs(attempt, schedule, *, has_loader):
+    """Save after each of four epochs, and go on for four steps."""
+    for epoch in range(4):
+        steps = range(5 * epoch, 5 * epoch + 5)
+        for step in DataLoader(steps) if has_loader else steps:
+            follow(attempt, schedule, [int(step)])
+        attempt.save()
+    follow(attempt, schedule, range(20, 24))
+
+
+@pytest.mark.parametrize("has_loader", [True, False])
+@pytest.mark.parametrize(
+    ("schedule", "resumed_at"),
+    [
+        pytest.param(by_epoch(*[1e-3] * 5), 0, id="constant"),
+        pytest.param(by_epoch(*[1e-3] * 4, 1e-4), 15, id="an epoch off at its first fall"),
+        pytest.param(by_epoch(1e-3, 1e-3, 1e-4, 1e-4, 1e-5), 15, id="an epoch off at a later fall"),
+        pytest.param(by_epoch(1e-4, 5e-4, 1e-3, 1e-3, 1e-3), 0, id="warm-up"),
+        pytest.param(by_epoch(1e-3, 1e-4, 1e-5, 1e-3, 1e-4), 15, id="cyclic"),
+        pytest.param(lambda step: 1e-3 if step % 7 < 4 else 1e-4, 0, id="cut later in each period"),
+    ],
+)
+def test_a_sound_schedule_that_begins_flat_goes_on(begin, schedule, resumed_at, has_loader):
+    train_epochs(begin(1), schedule, has_loader=has_loader)
+    assert goes_on(follow(begin(2).load(), schedule, range(resumed_at, resumed_at + 4)))
+
+
+def test_a_flat_beginning_in_a_record_of_an_earlier_release_goes_on(begin):
+    schedule = by_epoch(1e-3, 1e-3, 1e-4, 1e-4, 1e-4)
+    train_epochs(begin(1), schedule, has_loader=True)
+    for path in Path("run/node-0/weights").glob("*.json"):
+        reference = json.loads(path.read_text())
+        del reference["beginning"]["first_save_step"], reference["beginning"]["last_step_at_first_rate"]
+        path.write_text(json.dumps(reference))
+    assert goes_on(follow(begin(2).load(), schedule, range(4)))
+
+
 def test_the_next_fold_may_begin_with_the_first_weights(begin):
     first = begin(1).train(5).save("fold0.pt")
     first.optimizers = [torch.optim.SGD(first.model.parameters(), lr=0.001)]
@@ -240,6 +282,16 @@ def test_a_schedule_that_has_begun_again_ends_the_restart(begin, schedule, has_s
     with pytest.raises(ResumeRiskError, match="its schedule began again: step 17 had"):
         follow(second, schedule, [14 if has_saved_rate else 0, 1, 2])
     assert second.outcome[2][-1] == "training-reset"
+
+
+@pytest.mark.parametrize("has_loader", [True, False])
+@pytest.mark.parametrize(
+    "rates", [(1e-3, 1e-3, 1e-3, 1e-4, 1e-4), (1e-3, 9e-4, 7e-4, 5e-4, 3e-4), (1e-4, 1e-3, 9e-4, 7e-4, 5e-4)]
+)
+def test_a_schedule_of_epochs_that_has_begun_again_ends_the_restart(begin, rates, has_loader):
+    train_epochs(begin(1), by_epoch(*rates), has_loader=has_loader)
+    with pytest.raises(ResumeRiskError, match="its schedule began again: step 23 had"):
+        follow(begin(2).load(), by_epoch(*rates), range(4))
 
 
 @pytest.mark.parametrize(("without", "saves_after"), [(".", 0), ("", 1)])

@@ -69,6 +69,10 @@ class BeginningCheck:
         if self._samplings and not self._has_resumed and not self.record.epoch_steps:
             self.record = replace(self.record, epoch_steps=self._training.step)
 
+    def save_begun(self) -> None:
+        if not self._has_resumed and not self.record.first_save_step:
+            self.record = replace(self.record, first_save_step=self._training.step)
+
     def before_update(self, optimizer: Any) -> None:
         """Call before each update that completes a step."""
         if self._first_optimizer is None:
@@ -81,6 +85,9 @@ class BeginningCheck:
             self.record = replace(self.record, rates=[*self.record.rates, rate])
         if step in self._earlier_rates:
             self._compare_rate(step, rate)
+        is_followed = not self._has_resumed or self.record.last_step_at_first_rate > 0
+        if is_followed and self.record.rates[:1] == [rate]:
+            self.record = replace(self.record, last_step_at_first_rate=step)
         if rate > self.record.highest_rate:
             self.record = replace(self.record, highest_rate=rate)
 
@@ -129,10 +136,7 @@ class BeginningCheck:
         steps = [step + offset for offset in _COMPARED_STEPS]
         if len(self.record.rates) < _COMPARED_STEPS[-1] or not all(earlier_rates.get(number) for number in steps):
             return
-        first_rates = [self.record.rates[offset - 1] for offset in _COMPARED_STEPS]
-        # After one epoch, a schedule that begins again is only an epoch off. A loader may report its end a step early.
-        is_after_first_epoch = self.record.epoch_steps > 0 and 0 <= step - self.record.epoch_steps <= 1
-        if len(set(first_rates)) == 1 or is_after_first_epoch:
+        if self._had_first_rates_lately(step):
             return
 
         earlier = {number: [max(rates, default=0.0) for rates in earlier_rates[number]] for number in steps}
@@ -141,6 +145,18 @@ class BeginningCheck:
             self._earlier_rates = earlier
             self._resumed_step = step
             self._source = source
+
+    def _had_first_rates_lately(self, step: int) -> bool:
+        """Whether a schedule that is only an epoch off would also bring the first rates back after `step`."""
+        record = self.record
+        # A loader may report its end a step early.
+        is_after_first_epoch = record.epoch_steps > 0 and 0 <= step - record.epoch_steps <= 1
+        begins_flat = len({record.rates[offset - 1] for offset in _COMPARED_STEPS}) == 1
+        if is_after_first_epoch or not begins_flat:
+            return is_after_first_epoch
+        if record.last_step_at_first_rate < _COMPARED_STEPS[-1]:
+            return True  # nothing says how long the flat rate has lasted
+        return step - record.last_step_at_first_rate < (record.epoch_steps or record.first_save_step)
 
     def _compare_rate(self, step: int, rate: float) -> None:
         earlier = self._earlier_rates.pop(step)

@@ -39,6 +39,10 @@ class Beginning:
     """The highest of any step so far."""
     epoch_steps: int = 0
     """The steps that were complete when a loader first reached its end, or 0."""
+    first_save_step: int = 0
+    """The step of the first save, or 0. Without a loader, it stands for the length of an epoch."""
+    last_step_at_first_rate: int = 0
+    """The latest step that has had the rate of step 1. It is 0 in a record of 0.11.0."""
 
 
 @dataclass

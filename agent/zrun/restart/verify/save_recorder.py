@@ -68,6 +68,7 @@ class ReferenceRecorder:
         if not digest:  # zrun knows no trained weights yet
             return False
 
+        self._beginning.save_begun()
         self.open_save = UnfinishedSave(save, self._new_reference(digest))
         references.write(*self.open_save)
         references.keep_only({save, *kept})
