@@ -19,8 +19,14 @@ def test_the_script_gets_its_checkpoint_and_is_verified(make_job, arguments, att
     assert job.verdict["resume_risks"] == []
 
 
-def test_what_a_resume_has_lost_is_named(make_job):
+def test_a_restart_that_has_lost_its_optimizer_stops(make_job):
     job = make_job(f"{SCRIPT} forgetful", nproc=1)
+    assert job.run() == 100, job.story()
+    assert "without the optimizer's state" in job.verdict["reason"]
+
+
+def test_what_a_resume_has_lost_is_named(make_job):
+    job = make_job(f"{SCRIPT} forgetful", nproc=1, restart="max_restarts: 3")
     assert job.run() == 0, job.story()
     assert {risk["code"]: risk["what"].removeprefix("after the resume, ") for risk in job.verdict["resume_risks"]} == {
         "optimizer-differs": "the optimizer's momentum or other state was reset",

@@ -6,12 +6,12 @@ from tests.decisions.playbook import After, asks, fails, heard, killed, running
 from zrun.cli.output.resume_notice import _kind_of
 from zrun.coordinator.embedded import launch_commands
 from zrun.core.diagnosis.risks import SPOILING_RESTART
-from zrun.decisions.events import ProtectionReported, RiskReported
+from zrun.decisions.events import ProtectionReported, RiskReported, ScriptSaved
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.transitions import Stage
 from zrun.decisions.views.resuming import resume_point_view
 from zrun.decisions.views.status import verdict_view
-from zrun.wire.report import Protection
+from zrun.wire.report import Protection, ScriptSave
 from zrun.wire.risks import ResumeRisk
 
 
@@ -62,3 +62,14 @@ def test_the_ranks_learn_whether_the_user_has_asked_for_a_resume(request_, is_in
         play.given(command)
     plan = play.given(heard("a", "idle", 1), After(5.0)).job.nodes["a"].order.run
     assert (plan.attempt, "training-state-lost" in plan.fatal_risks) == (2, bool(request_))
+
+
+def test_the_stop_for_an_export_is_announced_and_the_verdict_knows_that_a_resume_loads_it():
+    export = ScriptSave(40, "/out/last.pt", resumable=False, is_export=True, lacks="the optimizer's state")
+    play = running().given(ScriptSaved(1, export), ProtectionReported(1, Protection(stop_reason="it has no state")))
+    assert resume_point_view(play.job, 0)["text"].startswith("stop, because it has no state")
+
+    risk = ResumeRisk("optimizer-reset", "it has lost its optimizer")
+    fails(play, 1, killed(0), step=50).given(After(5.0), heard("a", "running", 2), RiskReported(2, risk))
+    point = resume_point_view(play.given(heard("a", "idle", 2), After(5.0)).job)
+    assert (point["source"], point["step"], point["missing"]) == ("script", 40, ["the optimizer's state"])

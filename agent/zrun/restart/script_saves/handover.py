@@ -164,6 +164,14 @@ class Handover:
 
     # The script's resume option
 
+    @property
+    def option_to_fill(self) -> Option | None:
+        """The option that a restart would get from zrun with a save of this attempt, even with an export."""
+        if self.option is None or self.option.is_set or self._rank.settings.restart_args:
+            return None
+        has_given_up = any(entry["event"] == OPTION_GIVEN_UP for entry in self._entries)
+        return None if has_given_up or self.describe_restart() is None else self.option
+
     def checkpoint_for_option(self) -> Checkpoint | None:
         """Return the checkpoint to pass through the script's resume option, or None to leave that option alone."""
         if self._is_left_to_others() or self.has_outside_ranks:

@@ -1,8 +1,9 @@
 """Records how the job's training began, and ends an automatic restart that is back there after reading a checkpoint.
 
 Other weights or rates than the saved ones are no proof of harm: a script may resume from an average, or with a schedule
-that is a step off. The weights or the rates of the job's first steps are, unless the whole training starts over. Each
-save's reference has the record, and an attempt that resumes from the save takes it over.
+that is a step off. The weights or the rates of the job's first steps are, unless the whole training starts over. So is
+a new optimizer, if it was zrun that has made the script resume. Each save's reference has the record, and an attempt
+that resumes from the save takes it over.
 """
 
 import math
@@ -11,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from zrun.core.diagnosis.risks import TRAINING_RESET
+from zrun.core.diagnosis.risks import OPTIMIZER_RESET, TRAINING_RESET
 from zrun.restart.verify import digests, live_objects, optimizer_state
 from zrun.restart.verify.digests import DigestComparison
 from zrun.restart.verify.learning_rates import read_rates
@@ -29,6 +30,10 @@ _MAX_OPTIMIZERS: Final = 4
 """The weights of this many optimizers are sampled, if those first step so early, as a GAN's generator does."""
 _FAR_FACTOR: Final = 1.5
 _HINT: Final = "make the script restore {part}, and run {resume}. That also goes on without a change, with a warning"
+_OPTIMIZER_HINT: Final = (
+    "to go on with a new optimizer, run {resume}. For later faults, have the script save and load the optimizer's "
+    "state_dict(), or accept that loss with --max-restarts"
+)
 
 
 class BeginningCheck:
@@ -131,6 +136,18 @@ class BeginningCheck:
         what = f"the restart read {source}, but {tensors} were as before the job's first step"
         self._stop(what, "the trained weights")
 
+    def compare_optimizers(self, source: str, reference: Reference) -> None:
+        """Act if an optimizer is new again. Call if zrun has filled in the resume option, and the weights are back."""
+        # The state in another rank's reference may be that of another shard.
+        if reference.optimizer is None or reference.rank != self._rank.rank:
+            return
+        if not optimizer_state.is_reset(reference.optimizer, list(self._weights.optimizers)):
+            return
+        if self._rank.is_fatal(OPTIMIZER_RESET):
+            what = f"the restart loaded the weights in {source} without the optimizer's state"
+            end_job(self._rank, OPTIMIZER_RESET, what, _OPTIMIZER_HINT.format(resume=describe_resume_command()))
+        self._training.protection_reporter.note_stop(OPTIMIZER_RESET, "the script does not restore its optimizer")
+
     def expect_rates(self, source: str, step: int, earlier_rates: dict[int, list[list[float]]]) -> None:
         """Compare the steps after a resume from `step`. `earlier_rates` has the updates of the attempt that saved."""
         steps = [step + offset for offset in _COMPARED_STEPS]
@@ -175,5 +192,4 @@ class BeginningCheck:
         """End an automatic restart. After any other resume, say that the next one would be ended."""
         if self._rank.is_fatal(TRAINING_RESET):
             end_job(self._rank, TRAINING_RESET, what, _HINT.format(part=part, resume=describe_resume_command()))
-        if self._rank.is_fatal_at_restart(TRAINING_RESET):
-            self._training.protection_reporter.note_stop(f"the script does not restore {part}")
+        self._training.protection_reporter.note_stop(TRAINING_RESET, f"the script does not restore {part}")

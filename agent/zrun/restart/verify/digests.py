@@ -7,7 +7,7 @@ a value that was rounded to 16 bits. This module imports torch only when it is g
 import math
 import struct
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -147,6 +147,16 @@ def _with_roundings(entry: str) -> set[str]:
     # A float32 has 8 hexadecimal digits.
     values = torch.tensor(struct.unpack(f"<{len(text) // 8}f", bytes.fromhex(text)), dtype=torch.float32, device="cpu")
     return {entry, *(f"{shape}:{_encode(values.to(dtype).tolist())}" for dtype in (torch.float16, torch.bfloat16))}
+
+
+def has_values(entry: str) -> bool:
+    """Whether the entry is of a tensor other than a scalar, and not all its samples are zero."""
+    shape, _, samples = entry.partition(":")
+    return bool(shape and samples.strip("0"))
+
+
+def shapes_in(entries: Iterable[str]) -> set[str]:
+    return set(map(_shape, entries))
 
 
 def count_elements(entry: str) -> int:

@@ -60,6 +60,31 @@ def digest_of_history(optimizer: Any) -> str:
     return hashlib.sha256("".join(sorted(values)).encode()).hexdigest()[:16] if values else ""
 
 
+def is_reset(recorded: Sample, stepped: list[Any]) -> bool:
+    """Whether moments of the save are gone, and an optimizer for weights of their shapes has no history at all.
+
+    So moments that were rounded or converted in any way do not count. `stepped` are the optimizers seen so far.
+    """
+    moments = _moments_in(recorded)
+    if not _find_lost_shapes(moments, stepped):
+        return False
+
+    optimizers = [*stepped, *live_objects.optimizers()]  # a GAN's second one has not stepped yet
+    lost_shapes = _find_lost_shapes(moments, optimizers)
+    new_optimizers = [optimizer for optimizer in optimizers if not digest_of_history(optimizer)]
+    weights = digests.take(live_objects.optimized_tensors(new_optimizers), None)
+    return not lost_shapes.isdisjoint(digests.shapes_in(weights.values()))
+
+
+def _find_lost_shapes(moments: digests.Digest, optimizers: list[Any]) -> set[str]:
+    comparison = digests.compare(moments, _moments_in(take(optimizers, None)), named=False)
+    return digests.shapes_in(moments[key] for key in comparison.missing)
+
+
+def _moments_in(sample: Sample) -> digests.Digest:
+    return {key: entry for key, entry in sample["state"].items() if digests.has_values(entry)}
+
+
 def _sample_values(tensors: Iterable[Any], limit: int | None) -> set[str]:
     digest = digests.take({str(index): tensor for index, tensor in enumerate(tensors)}, limit)
     samples = "".join(entry.partition(":")[2] for entry in digest.values())

@@ -25,6 +25,8 @@ class Resume:
     """The references of the saves that the script has read, newest first. The weights have to match one of them."""
     is_caused_by_zrun: bool = False
     """Whether zrun has caused the resume, and not the script. If the weights then differ, zrun ends the job."""
+    has_filled_option: bool = False
+    """zrun has filled in the script's resume option, which the user has not asked for with `restart.args`."""
     reload: Reload | None = None
     """Reads the checkpoint again, to repair weights that differ from the reference."""
     has_shared_references: bool = False

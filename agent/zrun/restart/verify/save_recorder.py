@@ -43,6 +43,10 @@ class ReferenceRecorder:
         self._beginning = beginning
         self._changes_weights = False
         """The script has been seen to change its weights between a save and the next step."""
+        self._had_state = False
+        """The optimizers had a state at the newest save."""
+        self._resets_optimizer = False
+        """After its previous save, the script went on with a new or emptied optimizer. It may do so after each."""
         self._spent_s = 0.0
 
     def record(self, references: References, save: SaveId, kept: Iterable[SaveId]) -> bool:
@@ -80,6 +84,7 @@ class ReferenceRecorder:
         changed = {name: digest[name] for name in digests.compare(reference.saved, digest).different}
         self._changes_weights |= bool(changed)
         optimizer = self._sample_optimizers()
+        self._resets_optimizer = optimizer is not None and not optimizer["state"] and self._had_state
         reference = replace(reference, beginning=self._beginning.record)  # the epoch may have ended since the save
         references.write(save, replace(reference, changed=changed, reliable=True, optimizer=optimizer, continued=True))
 
@@ -95,7 +100,14 @@ class ReferenceRecorder:
             finally:
                 self._rank.enter_phase(*previous_phase)
 
+    def complete_with_new_optimizer(self, references: References, save: SaveId, reference: Reference) -> None:
+        """Another optimizer takes over after the save, so a resume need not restore the old one's state."""
+        self._resets_optimizer = True
+        references.write(save, replace(reference, optimizer=None))
+
     def _new_reference(self, digest: Digest) -> Reference:
+        optimizer = self._sample_optimizers()
+        self._had_state = optimizer is not None and bool(optimizer["state"])
         # A schedule-free optimizer swaps in averaged weights in its eval().
         swaps_weights = any(hasattr(optimizer, "eval") for optimizer in self._weights.optimizers)
         return Reference(
@@ -104,7 +116,7 @@ class ReferenceRecorder:
             named=self._weights.model is not None,
             saved=digest,
             reliable=not (self._changes_weights or swaps_weights),
-            optimizer=self._sample_optimizers(),
+            optimizer=None if self._resets_optimizer else optimizer,
             beginning=self._beginning.record,
         )
 

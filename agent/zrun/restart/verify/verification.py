@@ -329,8 +329,8 @@ class Verifier:
         """Add to a save's reference what the script has changed between that save and this update."""
         if self._references is None:
             return
-        if is_new_optimizer:  # it takes over, so a resume need not restore the old one's state
-            self._references.write(save, replace(reference, optimizer=None))
+        if is_new_optimizer:
+            self._reference_recorder.complete_with_new_optimizer(self._references, save, reference)
         elif comparable:
             self._reference_recorder.complete(self._references, save, reference)
 
@@ -356,6 +356,9 @@ class Verifier:
         risks_before = self._rank.count_risks()
         check.report_weights(resume, match)
         if comparable and not match.comparison.different:
+            if resume.has_filled_option and match.comparison.equal:
+                with self._beginning_guard:
+                    self.beginning_check.compare_optimizers(resume.source, match.reference)
             check.report_optimizers(match.reference)
 
         # The next steps are not the recorded ones if they have other numbers, belong to another of the script's

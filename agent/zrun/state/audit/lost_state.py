@@ -26,9 +26,8 @@ def record_lost(context: RankContext, variables: dict[str, Any], names: list[str
     variables.pop(LOST, None)
     if names:
         variables[LOST] = names
-    is_fatal = bool(names) and context.is_fatal_at_restart(STATE_LOST)
-    reason = f"a restart would lose {format_list(names, _MAX_NAMED)}" if is_fatal else ""
-    training_of(context).protection_reporter.note_stop(reason)
+    reason = f"a restart would lose {format_list(names, _MAX_NAMED)}" if names else ""
+    training_of(context).protection_reporter.note_stop(STATE_LOST, reason)
 
 
 def record_warm_ups(variables: dict[str, Any], names: list[str]) -> None:

@@ -46,8 +46,8 @@ class ProtectionReporter:
         """The data is a stream that continues at the right sample only with the same number of ranks."""
         self.global_batches: list[int] = []
         """The old and the new global batch size, if the attempt has resumed with another one."""
-        self.stop_reason = ""
-        """Why zrun would end an automatic restart, if that is known."""
+        self._stop_reasons: dict[str, str] = {}
+        """By the code of a risk, why zrun would end an automatic restart for it."""
         self._rank = rank
         self._reported: tuple[object, ...] = ()
 
@@ -69,10 +69,15 @@ class ProtectionReporter:
             self.missing = names[:_MAX_NAMES]
             self.is_due = True
 
-    def note_stop(self, reason: str) -> None:
-        """Note why zrun would end an automatic restart, or with "" that it no longer would."""
-        if reason != self.stop_reason:
-            self.stop_reason = reason
+    @property
+    def stop_reason(self) -> str:
+        """Why zrun would end an automatic restart, if that is known."""
+        return next(filter(None, self._stop_reasons.values()), "")
+
+    def note_stop(self, risk: str, reason: str) -> None:
+        """Note why a restart would have this risk, or with "" that it no longer would. Only a fatal one is reported."""
+        if self._rank.is_fatal_at_restart(risk) and reason != self._stop_reasons.get(risk, ""):
+            self._stop_reasons = self._stop_reasons | {risk: reason}  # another thread may be reading them
             self.is_due = True
 
     def report_no_optimizer(self) -> None:

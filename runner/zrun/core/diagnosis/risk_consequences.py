@@ -15,6 +15,7 @@ CONSEQUENCES: Final = {
     "optimizer-changed": "the resume would ignore the new optimizer settings",
     "unfinished-training": "a new run could overwrite an unfinished one",
     "training-reset": "a restart would spoil the training",
+    "optimizer-reset": "a restart would spoil the training",
     "training-state-lost": "a restart would spoil the training",
     "training-repeated": "a restart would repeat the training",
     "files-edited": "a restart would run other code or settings",

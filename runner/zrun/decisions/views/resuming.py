@@ -78,7 +78,8 @@ def resume_point_view(
     if reread_s:
         text += f", and read its data again for about {format_duration(reread_s)}"
 
-    stop_reason = find_stop_reason(job) if is_live and point.source is not ResumeKind.START else ""
+    may_load = point.source is not ResumeKind.START or point.obstacle is Obstacle.EXPORT
+    stop_reason = find_stop_reason(job) if is_live and may_load else ""
     if stop_reason:
         text = _describe_stop(stop_reason, job.job) + text
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from zrun.core.diagnosis.risks import OPTIMIZER_RESET
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import file_types, saves
 from zrun.restart.script_saves import latest
@@ -38,6 +39,7 @@ class SaveJudge:
         self._tracker = tracker
         self._origin = origin
         self._all_nodes_see_saves = False
+        self._has_forecast_stop = False
         self._guessed_setting: str | None = None
         self._has_optimizer_state = True
         """Whether the optimizers had any state at the last save. They may be gone by the script's exit."""
@@ -80,6 +82,7 @@ class SaveJudge:
     def _terms_of_script(self, path: Path, find_value: Callable[[], str], *, is_export: bool) -> SaveTerms:
         """Return how a restart would use this save of a script without a framework."""
         way_to_resume = self._way_to_resume(path, is_export=is_export)
+        self._forecast_stop(path, is_export=is_export)
         arguments = "" if way_to_resume else self._tracker.handover.suggested_restart_args
         setting = "" if way_to_resume else self._guess_setting()
         return SaveTerms(
@@ -95,6 +98,18 @@ class SaveJudge:
             # For a loop that zrun only watches, name the checkpoint from before this job that the script began with.
             origin="" if training_of(self._rank).savers else self._origin.path,
         )
+
+    def _forecast_stop(self, path: Path, *, is_export: bool) -> None:
+        """Say if a restart would get this save through the resume option, and be ended for its new optimizer."""
+        option = self._tracker.handover.option_to_fill
+        reason = ""
+        # A loop that zrun saves itself does not depend on the option.
+        is_passed = not training_of(self._rank).savers and not self._tracker.resumption.started_over
+        if option is not None and is_passed and self._describe_lack(is_export=is_export) and self._is_shared(path):
+            reason = f"{option.name} would get a save without the optimizer's state (--max-restarts accepts that)"
+        if reason or self._has_forecast_stop:
+            training_of(self._rank).protection_reporter.note_stop(OPTIMIZER_RESET, reason)
+        self._has_forecast_stop = bool(reason)
 
     def _way_to_resume(self, path: Path, *, is_export: bool) -> str | None:
         """Say how the script would load the save, such as "by setting its --resume", or return None if it would not."""

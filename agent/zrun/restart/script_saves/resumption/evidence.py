@@ -65,11 +65,11 @@ class ResumeEvidence:
         This is False in a worker that the script has spawned. Workers may share their weights, so a difference proves
         nothing.
         """
-        return (
-            self._handover.passed_checkpoint is not None
-            and not self._rank.settings.restart_args
-            and not self._rank.is_spawned_worker
-        )
+        return self._has_filled_option and not self._rank.is_spawned_worker
+
+    @property
+    def _has_filled_option(self) -> bool:
+        return self._handover.passed_checkpoint is not None and not self._rank.settings.restart_args
 
     # The reads of this process
 
@@ -161,7 +161,12 @@ class ResumeEvidence:
         candidates = {save: reference for save in save_ids if (reference := self.references.read(save))}
         shared = all(self._handover.is_shared(save.attempt) for save in candidates)
         return Resume(
-            source, candidates, is_caused_by_zrun=by_zrun, has_shared_references=shared, after_warm_up=after_warm_up
+            source,
+            candidates,
+            is_caused_by_zrun=by_zrun,
+            has_filled_option=self._has_filled_option,
+            has_shared_references=shared,
+            after_warm_up=after_warm_up,
         )
 
     def may_load_later(self) -> bool:

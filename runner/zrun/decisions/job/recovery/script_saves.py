@@ -7,7 +7,7 @@ from dataclasses import replace
 from enum import StrEnum
 
 from zrun.core.diagnosis.error_codes import ErrorCode
-from zrun.core.diagnosis.risks import NEWEST
+from zrun.core.diagnosis.risks import NEWEST, OPTIMIZER_RESET
 from zrun.decisions.events import ScriptSaved
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.state import AttemptRecord, Job
@@ -41,7 +41,9 @@ def use_of_script_save(job: Job, event: ScriptSaved) -> Use:
             return Use.REFUSED
         if attempt.resume_checks.get(NEWEST) is False:
             return Use.OLDER
-        if has_loaded_since(attempt, event):
+        # That risk ends an attempt before its first step, but shows that it has loaded the weights.
+        has_loaded_weights = attempt.fatal_risk is not None and attempt.fatal_risk.code == OPTIMIZER_RESET
+        if has_loaded_since(attempt, event) or has_loaded_weights:
             return Use.LOADED
 
     # No attempt has done any of these, so go by whether zrun knows how to make the script load the save.
