@@ -82,4 +82,4 @@ def test_a_step_and_a_message_of_different_attempts_are_told_apart():
     first = failed_with("no checkpoint-10")["incidents"][0] | {"after_step": 10}
     last = failed_with("no checkpoint-20")["incidents"][0] | {"id": 2, "attempt": 2, "first_incident": 1}
     lines = format_verdict(failed_with("", incident=2, incidents=[first, last]), "/run")
-    assert lines[1] == "  after     step 10, in attempt 1; the message above is from attempt 2"
+    assert lines[2] == "  after     step 10, in attempt 1; the message above is from attempt 2"

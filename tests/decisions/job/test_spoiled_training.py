@@ -1,11 +1,14 @@
 """What a job says and does before and after its ranks end a restart that would spoil the training."""
 
+import re
+
 import pytest
 from tests.decisions.playbook import After, asks, fails, heard, killed, running
 
 from zrun.cli.output.resume_notice import _kind_of
+from zrun.cli.output.verdict import format_verdict
 from zrun.coordinator.embedded import launch_commands
-from zrun.core.diagnosis.risks import SPOILING_RESTART
+from zrun.core.diagnosis.risks import FILES_EDITED, SPOILING_RESTART
 from zrun.decisions.events import ProtectionReported, RiskReported, ScriptSaved
 from zrun.decisions.job.recovery.restart_policy import forbids_restarts
 from zrun.decisions.transitions import Stage
@@ -73,3 +76,13 @@ def test_the_stop_for_an_export_is_announced_and_the_verdict_knows_that_a_resume
     fails(play, 1, killed(0), step=50).given(After(5.0), heard("a", "running", 2), RiskReported(2, risk))
     point = resume_point_view(play.given(heard("a", "idle", 2), After(5.0)).job)
     assert (point["source"], point["step"], point["missing"]) == ("script", 40, ["the optimizer's state"])
+
+
+@pytest.mark.parametrize("code", sorted(SPOILING_RESTART | {FILES_EDITED}))
+def test_the_verdict_begins_with_the_fault_and_the_reason_and_lists_one_fault(code):
+    play = restarted().given(heard("a", "running", 2), RiskReported(2, ResumeRisk(code, "it would do damage")))
+    lines = format_verdict(verdict_view(play.given(heard("a", "idle", 2), After(5.0)).job), "/runs/job")
+    assert "FAILED: rank 0" in lines[0]
+    assert "SIGKILL" in lines[0]
+    assert lines[1].startswith("  decided   not retried: it would do damage")
+    assert re.findall(r"attempt \d: (\w+)", "\n".join(lines)) == ["fault", "refused"]

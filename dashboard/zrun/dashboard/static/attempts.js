@@ -46,7 +46,7 @@ function Row({ one, open, toggle }) {
   const incident = one.cause?.replace("incident ", "");
   const running = one.attempt === now.value.attempt && one.first_step && !one.outcome;
   return html`<tr><th scope="row">${one.attempt}</th>
-    <td>${OUTCOMES[one.outcome] ?? (over.value ? "interrupted" : "running")}${incident && html` · <a href=${address(job, "incidents", incident)}>incident ${incident}</a>`}</td>
+    <td>${OUTCOMES[one.refused_for ? "refused" : one.outcome] ?? (over.value ? "interrupted" : "running")}${incident && html` · <a href=${address(job, "incidents", incident)}>incident ${incident}</a>`}</td>
     <td class="num">${describeSteps(one, running ? now.value.step - 1 : 0)}</td><td class="wide origin">${describeOrigin(one)}</td><td class="wide why">${plain(one.began_because ?? "the launch")}</td>
     <td class="num">${span((one.ended_at_s ?? now.value.ended_at_s ?? time) - one.ordered_at_s)}</td>
     <td>${one.outcome && html`<button type="button" class="plain" aria-expanded=${open} aria-label=${`How the ranks of attempt ${one.attempt} ended`} onClick=${toggle}>ranks</button>`}</td></tr>

@@ -17,7 +17,7 @@ def format_attempts(attempts: Sequence[AttemptSummary], count: int) -> list[str]
 
 def format_attempt(attempt: AttemptSummary, before: AttemptSummary | None = None) -> str:
     """`attempt 2: fault, steps 101-130, from step 100 (memory), verified, incident 2, 28s`."""
-    outcome = attempt["outcome"]
+    outcome = "refused" if attempt.get("refused_for") else attempt["outcome"]
     steps = format_steps(attempt) or ("no step" if outcome else "no step yet")
     if not attempt["watched"]:
         steps = "steps not watched"

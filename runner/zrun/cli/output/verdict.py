@@ -5,8 +5,8 @@ one that failed the job.
 
 The sections and their main labels are:
 
-    cause      where, at, stack, why, others   the evidence for the fatal incident
     decision   decided                         why the job was not restarted
+    cause      where, at, stack, why, others   the evidence for the fatal incident
     history    first, attempts, survived       earlier attempts and faults
     warnings   skipped, bad loss, lost, risks  what may have affected the result; the findings follow
     places     logs, evidence, saved, resume   where to look, and what is saved
@@ -55,20 +55,23 @@ def format_verdict(
     title = f"{status['job']} {status['state']}: "
     if fatal is None:
         cause = wrapped(title, reason)
-        decision = ""
+        decision = []
+        evidence = []
     else:
-        cause = [*_format_error(title, fatal, status["job"]), *format_evidence(fatal, _find_origin(status, fatal))]
-        decision = without_cause(reason, fatal["headline"])
+        cause = _format_error(title, fatal, status["job"])
+        decision = wrapped(f"  {'decided':<{LABEL_WIDTH}}", without_cause(reason, fatal["headline"]))
+        evidence = format_evidence(fatal, _find_origin(status, fatal))
 
     rest = [
-        *wrapped(f"  {'decided':<{LABEL_WIDTH}}", decision),
         *format_history(status, fatal),
         *format_warnings(status),
         *_format_findings(status),
         *_format_places(status, fatal, run_dir, is_deleted),
         *_format_next(status, command),
     ]
-    return [*cause[: max(1, LONGEST - len(rest))], *rest]  # only the cause, the longest section, is cut to fit
+    # Only the cause and its evidence, the longest section, are cut to fit.
+    room = max(1, LONGEST - len(decision) - len(rest))
+    return [*cause[:room], *decision, *evidence[: max(0, room - len(cause))], *rest]
 
 
 def format_ending(

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from zrun.core.states import FaultClass
+from zrun.decisions.job.recovery.fatal_risks import STOPS_AT
 from zrun.decisions.job.recovery.saved_work import has_lost_work
 from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
 from zrun.decisions.job.state import AttemptRecord, Incident, Job
@@ -105,6 +106,8 @@ def attempt_summary(job: Job, attempt: AttemptRecord, now: float | None, wall_cl
         "at": wall_clock(attempt.ordered_at),
         "quarantined": list(attempt.quarantined),
     }
+    if attempt.fatal_risk is not None and attempt.fatal_risk.code in STOPS_AT and attempt.outcome == "fault":
+        view["refused_for"] = attempt.fatal_risk.code
     return with_stored_values(view, attempt.stored_view)
 
 

@@ -167,6 +167,8 @@ class AttemptSummary(TypedDict):
 
     attempt: int
     outcome: str | None
+    refused_for: NotRequired[str]
+    """The code of the risk for which zrun has ended it at its start. Its `outcome` is `fault`, but it had none."""
 
     # How far it got.
     first_step: int | None
