@@ -72,7 +72,7 @@ def test_a_hang_gets_the_rest_of_its_wait_after_a_suspension(world, suspend, pat
     one = training(world, watchdog=Watchdog(patience_s=patience_s))
     assert stall(one, 0, before_s) is None
     suspend(one, before_s)
-    assert before_s + stall(one, before_s + GAP_S, 60) == pytest.approx(31, abs=3)
+    assert before_s + stall(one, before_s + GAP_S, 700) == pytest.approx((patience_s or 600) + 1, abs=3)
     assert len(one.job.state.incidents) == 1
 
 
@@ -110,12 +110,12 @@ def test_work_before_a_suspension_is_still_recent_after_it(world):
     one = training(world)
     assert stall(one, 0, 100, works=True) is None
     suspend_all(one, 100)
-    assert stall(one, 100 + GAP_S, 60) == pytest.approx(29, abs=3)
+    assert stall(one, 100 + GAP_S, 700) == pytest.approx(599, abs=3)
 
 
 def test_an_agent_whose_every_report_is_late_does_not_disarm_the_watchdog(world):
     one = training(world)
-    for turn in range(1, 30):
+    for turn in range(1, 30 * 20):
         one.receive()
         one.pass_time(6)
         one.say(**stalled(6.0 * turn))

@@ -315,7 +315,7 @@ class Suspected(_Event, frozen=True, tag="Suspected"):
     on_purpose: bool = False
     """A suspect serves connections or reads stdin, or all ranks poll. `busy` is set too."""
     own_code: bool = False
-    """The job has no Session, and a suspect stalls in the script's own code: not in a collective, nor behind one."""
+    """A suspect stalls in the script's own code: not in a collective, nor behind one."""
 
     stall: Stall | None = None
     """The facts from which the deadline follows. A proof may have none."""

@@ -29,12 +29,13 @@ def stopped(rank: int, seconds: float, *flags: RowFlag, **more: Any) -> RankRow:
     [
         ([inside(0, 9.0), row(1, 9.0)], False, True),
         ([row(0, 9.0), row(1, 9.0)], False, True),
-        ([inside(0, 9.0), row(1, 9.0)], True, False),
+        ([inside(0, 9.0), row(1, 9.0)], True, True),
+        ([inside(0, 9.0), inside(1, 9.0)], True, False),
         ([inside(0, 9.0), inside(1, 9.0)], False, False),
         ([row(0, 9.0, F.DEVICE_STALLED), row(1, 9.0, F.DEVICE_STALLED)], False, False),
     ],
 )
-def test_only_a_free_rank_without_a_session_stalls_in_its_own_code(rows, session, own_code):
+def test_only_a_free_rank_stalls_in_its_own_code(rows, session, own_code):
     watch = Watch(ranks=2)
     watch.judge.uses_session = session
     assert watch.named(rows).own_code is own_code

@@ -55,8 +55,10 @@ def wanted_end_s(kind, phase, job):
             return (30 * MINUTE, 31 * MINUTE) if in_step else (75 * MINUTE, 76 * MINUTE)
         return (bare, bare + 5) if in_step else (30 * MINUTE, 32 * MINUTE)
     awaits_own_queue = kind == "kernel" and job.ranks == 1
-    if in_step and job.loop == "session" and kind not in {"server", "child"} and not awaits_own_queue:
-        return 30, 35
+    if in_step and job.loop == "session" and kind in {"kernel", "link", "first-collective", "locked"}:
+        return (170, 180) if awaits_own_queue else (30, 35)
+    if in_step and job.loop == "session" and kind == "idle":  # a restart would lose next to nothing
+        return 10 * MINUTE - 5, 10 * MINUTE + 10
     if kind in {"kernel", "link", "locked"} and phase is not Phase.SETUP:
         return 170, 180
     if in_step and kind in {"idle", "first-collective"}:  # what a restart would lose: 15 min since the last save
@@ -216,7 +218,7 @@ def test_pauses_that_zrun_has_ended_earn_three_times_their_length_up_to_ten_minu
     ends = []
     for number in range(5):
         job.line = f"train.py:{number}"
-        ends.append(job.stall("idle").ended_s)
+        ends.append(job.stall("link").ended_s)
         job.restart().train(10 * MINUTE)
     assert ends == pytest.approx([33, 98, 295, 600, 600], rel=0.1)
 
@@ -232,10 +234,10 @@ def ends_at_one_place(job, kind, count=4):
 @pytest.mark.parametrize(
     ("loop", "ranks", "timeout_s", "minutes"),
     [
-        ("session", 1, None, [0.55, 30, 90, 90]),
+        ("session", 1, None, [10, 30, 90, 90]),
         ("trainer", 2, 7200.0, [15, 30, 90, 90]),
         ("trainer", 2, 2400.0, [15, 30, 40, 40]),
-        ("session", 2, None, [0.55, 10, 10, 10]),
+        ("session", 2, None, [10, 10, 10, 10]),
     ],
 )
 def test_a_stall_that_returns_at_its_place_gets_30_and_then_90_minutes(loop, ranks, timeout_s, minutes):
@@ -256,13 +258,13 @@ def test_another_library_function_below_the_same_line_is_another_place():
     job = aged("session", 1)
     ends_at_one_place(job, "idle", count=1)
     job.call = "library.other"
-    assert job.stall("idle").ended_s < 2 * MINUTE
+    assert job.stall("idle").ended_s == pytest.approx(10 * MINUTE, abs=10)
 
 
 @pytest.mark.parametrize("kind", ["kernel", "locked", "batch"])
 def test_a_kernel_a_lock_or_a_batch_gets_no_more_time_at_its_place(kind):
     ends = ends_at_one_place(aged("session", timeout_s=7200.0), kind)
-    assert ends == pytest.approx([33, 98, 295, 600], rel=0.1)
+    assert ends == pytest.approx([600] * 4 if kind == "batch" else [33, 98, 295, 600], rel=0.1)
 
 
 @pytest.mark.parametrize(("loop", "ranks"), [("session", 2), ("trainer", 2), ("trainer", 1), ("plain", 1)])
@@ -282,14 +284,12 @@ def test_a_sessions_requests_get_the_time_of_a_wait_on_purpose(ranks):
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_session_whose_server_pauses_for_a_minute_at_random_steps_is_restarted_once(ranks):
+def test_a_session_whose_server_pauses_for_a_minute_at_random_steps_is_never_restarted(ranks):
     job = aged("session", ranks)
     chance = random.Random(0)
     for _ in range(20):
-        if job.stall("idle", lasts_s=MINUTE).ended_s != NEVER:
-            job.restart()
+        assert job.stall("idle", lasts_s=MINUTE).ended_s == NEVER
         job.train(chance.uniform(5.0, 600.0))
-    assert job.job.attempt == 2
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,10 @@ def the_first_hang_lasts_no_longer_than_in_0_9(seed, outcome):
     if hang is None or hang.stall.beside_save or old_hang is None:
         return True
     # In both releases, a pause that the job has survived lengthens the wait. So the two must have survived the same.
-    return ends != old_hang["ends"] or hang.lasted_s <= old_hang["lasted_s"] + TOLERANCE_S
+    longest_s = old_hang["lasted_s"]
+    if generate(seed).loop == "session" and hang.stall.kind == "idle":  # its patience was 30 s, and not 10 min
+        longest_s += 9.5 * MINUTE
+    return ends != old_hang["ends"] or hang.lasted_s <= longest_s + TOLERANCE_S
 
 
 @pytest.mark.parametrize("seeds", BLOCKS, ids=lambda seeds: f"from-{seeds.start}")

@@ -44,7 +44,6 @@ def live_node(node_entry: NodeEntry, job: str, attempt: int, now: float, *, over
         standby_bytes=report.standbys if report else (),
         usage=node_entry.usage(job, attempt),
         held_memory=report.held if report else None,
-        uses_session=report.session if report else False,
         missing_mirror=report.missing_mirror if report else "",
         mirrored_step=report.mirrored_step if report else 0,
         mirrored_bytes=report.mirrored if report else 0,

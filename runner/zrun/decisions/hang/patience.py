@@ -17,7 +17,7 @@ if TYPE_CHECKING:  # the agent imports only a constant from here
 PATIENCE_S: Final = 30.0
 """The minimum with `patience: auto`."""
 NCCL_TIMEOUT_S: Final = 600.0
-"""The minimum for a suspect that works, or that may be waiting for anything in the code of a script without Session.
+"""The minimum for a suspect that works, or that may be waiting for anything in the script's own code.
 
 Scripts are written to get by with torch's default timeout for NCCL, so without proof zrun is never quicker.
 """
@@ -29,8 +29,8 @@ def patience_s(job: Job, *, own_code: bool = False) -> float:
     """Return `watchdog.patience` if the user has set it, or else the minimum patience.
 
     The minimum is 30 s, or three times the longest pause from which the job has recovered if that is more. `own_code`
-    raises the 30 s to 10 minutes. It means that the script has no Session and stalls in its own code rather than in a
-    collective, or that it waits for a device without peers.
+    raises the 30 s to 10 minutes. It means that the script stalls in its own code rather than in a collective, or that
+    it waits for a device without peers.
     """
     if (explicit := _explicit_s(job)) is not None:
         return explicit

@@ -13,7 +13,7 @@ from zrun.decisions.hang.diagnosis import Diagnosis, ObservedRank
 from zrun.decisions.hang.observer import RankHistory
 from zrun.decisions.hang.roll_call import collective_of, list_waiters
 from zrun.decisions.hang.signs import PROVED, classify_hang
-from zrun.decisions.hang.stall import has_new_facts
+from zrun.decisions.hang.stall import Stall, has_new_facts
 from zrun.decisions.hang.timeouts import Limit, Limits
 from zrun.spec.job import Watchdog
 from zrun.wire.report import Wait
@@ -119,6 +119,8 @@ def build_suspicion(
     text: str,
     because: list[str],
     confidence: str = PROVED,
+    *,
+    stall: Stall | None = None,
     **fields: object,
 ) -> Suspicion:
     """Turn a diagnosis into a suspicion and its event.
@@ -164,14 +166,8 @@ def build_suspicion(
         ambiguous=diagnosis.ambiguous,
         on_device=on_device,
         timeout_s=context.collective_wait_limit.seconds,
-        # Whether a culprit may be stalled in the script's own code, such as a long evaluation. Even one that seems
-        # unblocked is not, if it is in a meeting or in a blocking call.
-        # The kernels that a rank without peers has queued are its own code, with or without a Session.
-        own_code=(
-            not context.uses_session
-            and any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits)
-        )
-        or (bool(diagnosis.culprits) and all(map(context.waits_for_own_kernels, diagnosis.culprits))),
+        own_code=_may_be_in_own_code(context, diagnosis, stall),
+        stall=stall,
         sides=list(diagnosis.one_rank_per_side),
         waiters=list_waiters(diagnosis),
         stages=list(first.pipeline_stages),
@@ -181,3 +177,15 @@ def build_suspicion(
 
     no_progress_s = {observed.rank: observed.no_progress_s for observed in diagnosis.culprits}
     return Suspicion(structs.replace(event, **fields), frozenset(ranks), no_progress_s)
+
+
+def _may_be_in_own_code(context: CheckContext, diagnosis: Diagnosis, stall: Stall | None) -> bool:
+    """Whether a culprit may be pausing in the script's own code, as for a server or a long evaluation."""
+    # The kernels that a rank without peers has queued are its own code.
+    if all(map(context.waits_for_own_kernels, diagnosis.culprits)):
+        return True
+    # A restart cures a deadlocked loader worker or a stuck link, and costs a Session little.
+    if context.uses_session and stall is not None and stall.activity.is_stuck:
+        return False
+    # Even a culprit that seems unblocked may be in a meeting or in a blocking call.
+    return any(not observed.is_certainly_blocked for observed in diagnosis.unblocked_culprits)

@@ -50,7 +50,6 @@ class LiveNode:
     held_memory: HeldMemory | None = None
     """The host memory that zrun holds on the node, by use."""
     usage: NodeUsage | None = None
-    uses_session: bool = False
     newest_snapshot: tuple[int, int] | None = None
     """(step, bytes) of the newest copy that its ranks hold in memory."""
     time_accounts: Mapping[int, Account] = field(default_factory=dict)
