@@ -26,14 +26,16 @@ class Case:
 CASES = [
     Case("bug", "late_error.py bug"),
     Case("refused-upload", "late_error.py upload"),
-    Case("two-ranks", "late_error.py bug", ranks=2),
+    Case("two-ranks", "late_error.py bug --full", ranks=2),
+    Case("removed-by-a-shell", "late_error.py bug --removes"),
+    Case("removed-in-the-trial", "late_error.py bug --removes --full"),
     Case("without-loader", "late_error.py bug --no-loader"),
-    Case("cleared-folder", "late_error.py bug --clears"),
+    Case("cleared-folder", "late_error.py bug --clears --full"),
     Case("refused-option", "late_error.py bug --with-option"),
     Case("trainer-without-state", "late_trainer.py", options="--set disable_hooks=state"),
     Case("trainer", "late_trainer.py", succeeds=True),
     Case("asks-for-restarts", "late_error.py bug", succeeds=True, options="--max-restarts 1"),
-    Case("loads-its-weights", "late_error.py upload --finds-weights", succeeds=True),
+    Case("loads-its-weights", "late_error.py upload --finds-weights --full", succeeds=True),
     Case("out-of-memory", "late_error.py memory", succeeds=True),
     Case("loader-error", "late_error.py loader", succeeds=True),
     Case("next-batch", "late_error.py next-batch", succeeds=True),
@@ -72,7 +74,9 @@ def test_an_error_after_the_training_does_not_repeat_it(sides, case):
     assert read_results(zrun) == read_results(bare)
     (verdict,) = zrun.verdicts()
     assert verdict["incident"] == 1
-    assert "a restart does not load them" in verdict["reason"]
+    has_trial = "--full" in case.command
+    assert ("a restart does not load them" if has_trial else "no save has the optimizer's") in verdict["reason"]
+    assert has_trial or count_updates(zrun) == count_updates(bare)
     if case.name == "bug":
         assert "KeyError: 'test_error'" in verdict["reason"]
         command = re.search(r"`(zrun --resume=.*?)`", console)[1]
@@ -87,7 +91,7 @@ def test_two_nodes_put_back_the_files_that_both_have_replaced(sides):
     for side in sides:
         with socket.create_server(("127.0.0.1", 0)) as server:
             nodes = f"--nnodes 2 --node-rank $node --master-addr 127.0.0.1 --master-port {server.getsockname()[1]}"
-        command = f"OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=lo [torchrun|zrun] {nodes} late_error.py bug"
+        command = f"OMP_NUM_THREADS=1 GLOO_SOCKET_IFNAME=lo [torchrun|zrun] {nodes} late_error.py bug --full"
         _, output, errors = side.run(f"for node in 0 1; do {command} & done; wait")
         console = " ".join((output + errors).decode().split())
 

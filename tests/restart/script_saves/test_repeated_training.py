@@ -1,5 +1,6 @@
 """What a rank knows of an error after its save, and what the restart then does. The attempts run in this process."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -10,10 +11,13 @@ from tests.worker.hooked import install
 from torch.utils.data import DataLoader
 
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.formats.script_saves import kept_files, originals
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.restart_undo import undo_restart
+from zrun.restart.script_saves import hooks
 from zrun.restart.verify import results
 from zrun.watch.errors import report
+from zrun.watch.script_hooks import script_hooks_of
 
 __all__ = ["install", "start"]
 
@@ -50,12 +54,94 @@ def test_a_loaders_error_is_not_the_scripts(begin):
     assert idle_after_step(attempt, caught.value) is None
 
 
-def test_without_a_loader_only_a_final_save_without_later_gradients_counts(begin):
+def test_without_a_loader_any_error_between_a_save_and_the_next_update_counts(begin):
     attempt = begin(1).train(2).save()
-    assert idle_after_step(attempt.train(2).save()) is None
-    assert idle_after_step(attempt.save("final.pt")) == 4
-    attempt.model(torch.ones(20))
-    assert idle_after_step(attempt) is None
+    assert idle_after_step(attempt.train(2)) is None
+    attempt.save().model(torch.ones(20))  # an evaluation without no_grad
+    assert idle_after_step(attempt) == 4
+
+
+def prepare(attempt):
+    """Do what precedes the script's first line."""
+    for callback in script_hooks_of(attempt.rank).prepare_callbacks:
+        callback([])
+    return attempt
+
+
+def remove_unseen(path):
+    with hooks.installed_tracker().paused():
+        shutil.rmtree(path)
+
+
+def undo():
+    with hooks.installed_tracker().paused():
+        return undo_restart(Ledger(Path("run/node-0").absolute(), 2, 0), are_all_gone=True)
+
+
+def test_a_script_that_has_only_exported_weights_is_not_started_again(begin):
+    begin(1).train(2).save().train(3).save()
+    with pytest.raises(ResumeRiskError, match="no save has the optimizer's state"):
+        prepare(begin(2, late_error=[1, 5]))
+
+
+@pytest.mark.parametrize("sign", ["optimizer", "unknown-format", "earlier-load", "restart-args"])
+def test_a_script_that_may_resume_gets_a_trial(begin, sign):
+    attempt = begin(1).train(2)
+    if sign == "optimizer":
+        attempt.save_all("full.pt")
+    elif sign == "unknown-format":
+        Path("checkpoint.pkl").write_bytes(b"state")
+    elif sign == "earlier-load":
+        attempt.save().train()
+        attempt = begin(2).load()
+    number = attempt.train(3).save().rank.attempt
+    settings = {"restart_args": ["--resume"]} if sign == "restart-args" else {}
+    prepare(begin(number + 1, late_error=[number, 5], **settings))
+    assert Path("last.pt").stat().st_nlink == 2
+
+
+@pytest.mark.parametrize("can_link", [True, False])
+def test_a_save_that_the_trial_deletes_unseen_is_put_back(begin, monkeypatch, can_link):
+    Path("out").mkdir()
+    begin(1).train(30).save_all("out/model.pt")
+    weights = Path("out/model.pt").read_bytes()
+    monkeypatch.setattr(originals, "BUDGET_BYTES", 0)
+    if not can_link:
+        monkeypatch.setattr(os, "link", refuse)
+    second = prepare(begin(2, late_error=[1, 30]))
+    remove_unseen("out")
+    with pytest.raises(ResumeRiskError, match="does not load them"):
+        second.train(30)
+    assert undo().put_back == [str(Path("out/model.pt").absolute())]
+    assert Path("out/model.pt").read_bytes() == weights
+
+
+def refuse(*_, **__):
+    raise OSError("no room")
+
+
+def test_there_is_no_trial_if_the_save_cannot_be_kept(begin, monkeypatch):
+    begin(1).train(5).save_all()
+    monkeypatch.setattr(kept_files, "link", refuse)
+    monkeypatch.setattr(kept_files, "copy", refuse)
+    with pytest.raises(ResumeRiskError, match=r"cannot keep a copy \(no room\)"):
+        prepare(begin(2, late_error=[1, 5]))
+
+
+def test_a_write_into_a_linked_save_spares_the_original(begin):
+    begin(1).train(30).save_all()
+    weights = Path("last.pt").read_bytes()
+    second = prepare(begin(2, late_error=[1, 30])).save_all()  # its set-up saves the initial weights
+    with pytest.raises(ResumeRiskError, match="does not load them"):
+        second.train(30)
+    undo()
+    assert Path("last.pt").read_bytes() == weights
+
+
+def test_a_trial_that_resumes_leaves_no_link(begin):
+    begin(1).train(2).save_all("full.pt").train(3).save()
+    prepare(begin(2, late_error=[1, 5])).load().train(30)
+    assert Path("last.pt").stat().st_nlink == 1
 
 
 def test_a_restart_that_loads_nothing_is_ended_and_the_files_are_put_back(begin):

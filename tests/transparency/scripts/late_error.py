@@ -4,6 +4,7 @@ import argparse
 import os
 import shutil
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -14,11 +15,13 @@ from torch.utils.data import DataLoader
 parser = argparse.ArgumentParser()
 parser.add_argument("error", choices=["bug", "upload", "memory", "loader", "next-batch", "between-steps"])
 parser.add_argument("--finds-weights", action="store_true")
-parser.add_argument("--no-loader", action="store_true", help="make the batches itself, and save only at the end")
+parser.add_argument("--no-loader", action="store_true", help="make the batches itself")
+parser.add_argument("--full", action="store_true", help="also save the optimizer's state, which gets it a trial")
 parser.add_argument("--clears", action="store_true", help="delete the output folder at each start")
+parser.add_argument("--removes", action="store_true", help="have a shell delete the saves at each start")
 if "--with-option" in sys.argv:
     parser.add_argument("--with-option", action="store_true")
-    parser.add_argument("--resume", help="needs a full checkpoint, which the script never writes")
+    parser.add_argument("--resume", help="needs both in one file, which the script never writes")
 args = parser.parse_args()
 
 RANK = int(os.environ["RANK"])
@@ -50,6 +53,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 points = torch.randn(160, 8)
 if args.clears:
     shutil.rmtree("out", ignore_errors=True)
+if args.removes:
+    subprocess.run("rm -f out/*.pt", shell=True, check=True)
 Path("out").mkdir(exist_ok=True)
 Path("out/status").write_text("untrained")
 if args.finds_weights and Path("out/model.pt").exists():
@@ -72,13 +77,14 @@ def train(log):
                     print(epoch, file=file)
             if epoch == 2:
                 raise_once("between-steps")
-        if epoch == 2 or not args.no_loader:
-            save()
+        save()
 
 
 def save():
     if RANK == 0:
         torch.save(network.state_dict(), "out/model.pt")
+        if args.full:
+            torch.save(optimizer.state_dict(), "out/optimizer.pt")
 
 
 with Path(f"out/epochs-{RANK}.csv").open("w") as epochs:

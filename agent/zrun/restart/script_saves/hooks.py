@@ -23,11 +23,12 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.ipc.heartbeat import Flag
 from zrun.core.storage import reads
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import held_files, own_errors, refused_classes, repeated_training
+from zrun.restart.script_saves import held_files, own_errors, refused_classes
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.other_weights import OtherWeights
+from zrun.restart.script_saves.repeated_training import RepeatedTraining
 from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.resolving import resolve
 from zrun.restart.script_saves.tracker import Tracker
@@ -81,9 +82,6 @@ def _install(patches: Patches, rank: RankContext) -> None:
     tracker = Tracker(rank, ledger, Path(env.get(env.RUN_DIR) or node_dir))
     _installed[:] = [tracker]
     tracker.listeners.append(_remember_write)
-    if rank.settings.late_error:
-        backup_dir = tracker.handover.backup_dir
-        ledger.listeners.append(partial(repeated_training.end_if_repeated, rank, tracker.entries, backup_dir))
 
     if rank.rank == 0:
         # It registers itself as a listener, and tells the agent of each complete save.
@@ -124,6 +122,8 @@ def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
         rank.step_listeners.append(keeper.step_counted)
         training_of(rank).protection_reporter.pass_listeners.append(keeper.backward_counted)
         rank.pollers.append(keeper.poll)
+        if rank.settings.late_error:
+            _guard_finished_training(tracker, keeper)
     if tracker.entries:
         other_weights = OtherWeights(tracker)
         verifier_of(rank).preserve_differing_saves(other_weights.preserve)
@@ -131,6 +131,17 @@ def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
         replacements = ReplacementKeeper(tracker)
         tracker.listeners.append(replacements.on_event)
         tracker.failure_listeners.append(replacements.on_failed_write)
+
+
+def _guard_finished_training(tracker: Tracker, keeper: OriginalKeeper) -> None:
+    repeated_training = RepeatedTraining(tracker.rank, tracker.entries, keeper)
+    tracker.ledger.listeners.append(repeated_training.on_ledger_entry)
+
+    def before_script(_arguments: list[str]) -> None:
+        with tracker.guard, tracker.paused():
+            tracker.resumption.held_paths.update(repeated_training.before_script())
+
+    script_hooks_of(tracker.rank).prepare_callbacks.append(before_script)
 
 
 def _remember_write(event: FileEvent) -> None:

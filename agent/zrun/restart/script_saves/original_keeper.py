@@ -12,7 +12,7 @@ import os
 import stat
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -98,6 +98,19 @@ class OriginalKeeper:
         self._store = Originals(ledger, first_attempt)
         self._store.create()
         ledger.append(originals.KEEPING, first_attempt=first_attempt)
+
+    def hold(self, paths: Sequence[Path]) -> None:
+        """Keep these files at once, whatever their size. Raises OSError."""
+        if self._store is None or self._guard.disabled:
+            raise OSError("zrun cannot write to the run directory")
+        for path in paths:
+            with suppress(FileNotFoundError):  # another node's disk has it, or it is held and has been deleted
+                self._store.hold(path)
+
+    def find_places(self) -> dict[Path, Path]:
+        """Return where the originals are kept, by their paths."""
+        records = [] if self._store is None else self._store.read()
+        return {Path(original.path): Path(original.place) for original in records if original.place}
 
     def on_ledger_entry(self, entry: Entry) -> None:
         if not self.is_active or entry["event"] != "written" or entry["kind"] != Kind.STATE:

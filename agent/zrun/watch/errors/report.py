@@ -179,19 +179,12 @@ def record_origin(rank: RankContext, error: BaseException) -> dict[str, Any]:
         origin["is_after_update"] = rank.part(StepData).is_after_update(current_step)
         origin["data"] = rank.part(StepData).describe_batch()
         origin["epoch"] = rank.part(StepData).epoch_place()
-        origin["idle_after_step"] = rank.part(SinceSave).idle_after_step(root, origin["phase"])
+        origin["idle_after_step"] = rank.part(SinceSave).idle_after_step(root)
     try:
         setattr(root, _RAISED_IN, origin)
     except Exception:  # noqa: S110 - a user's exception class may reject attributes
         pass
     return origin
-
-
-def _complete_origin(rank: RankContext, error: BaseException) -> None:
-    """Add what only the training thread can tell. The watcher thread may have recorded the rest, or may send it."""
-    origin = record_origin(rank, error)
-    if origin.get("idle_after_step") is None:
-        origin["idle_after_step"] = rank.part(SinceSave).idle_after_step(exception_chain(error)[0], origin["phase"])
 
 
 def has_origin(error: BaseException) -> bool:
@@ -231,7 +224,7 @@ def search_bad_sample(rank: RankContext, error: BaseException) -> None:
 def send_final(rank: RankContext, error: BaseException, before: Callable[[], None]) -> None:
     """Run `before`, then send the final error report, both out of the reach of signal handlers."""
     rank.has_script_ended = True
-    retry_if_interrupted(lambda: _complete_origin(rank, error))
+    retry_if_interrupted(lambda: record_origin(rank, error))
     retry_if_interrupted(lambda: search_bad_sample(rank, error))  # on this thread, to which the dataset may be bound
 
     def write() -> None:

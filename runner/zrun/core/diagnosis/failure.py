@@ -168,7 +168,7 @@ class Failure:
     in_first_step: bool = False
     """A plain loop has raised on the job's first batch. It has no `step`, because it shows none before its update."""
     idle_after_step: int | None = None
-    """The last step, if the rank is known to have read no training batch since that step, or since its save there."""
+    """The last step, if zrun has seen the rank read no training batch since that step, or since its save there."""
 
     def __post_init__(self) -> None:
         if not self.code:

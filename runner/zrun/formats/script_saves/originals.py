@@ -147,6 +147,8 @@ class Originals:
         """
         original = Original(str(path), Change.REPLACED, self._find_node(source))
         with self._budget() as handle:
+            if not is_unlinked:
+                self._release(original, source)
             if reads.exists(self._record_file(original)):
                 return True
             status = source.lstat()
@@ -170,14 +172,41 @@ class Originals:
                 place.unlink()
         return True
 
+    def hold(self, path: Path) -> None:
+        """Keep a file of any size before the script starts, against a deletion that zrun does not see, as by `rm`."""
+        original = Original(str(path), Change.REPLACED, self._find_node(path))
+        with self._budget():
+            if reads.exists(self._record_file(original)):
+                return
+            status = path.lstat()
+            place = kept_files.keep(path, [self._new_place(path)], kept_files.link, kept_files.copy)
+            # If the file goes missing from now on, that is the restart's work.
+            self.writes.append(LEFT, path=str(path), pid=os.getpid(), version=None)
+            original = replace(original, version=version_of(status), inode=status.st_ino)
+            if not self._add(replace(original, place=str(place), place_version=version_of(place.stat()))):
+                place.unlink()  # another node was first
+
+    def _release(self, original: Original, source: Path) -> None:
+        """Drop the hard link that `hold` has made, which a write into the file would change too."""
+        record = self._record_file(original)
+        with suppress(FileNotFoundError, ValueError):  # there is no record, or another node is writing it
+            place = json.loads(record.read_bytes())["place"]
+            if place and Path(place).is_relative_to(self.folder) and Path(place).samefile(source):
+                record.unlink()
+                Path(place).unlink()
+
+    def _new_place(self, source: Path) -> Path:
+        return self.folder / "copies" / f"{secrets.token_hex(6)}-{source.name[-50:]}"
+
     def _copy(self, source: Path, size: int, used: int, *, is_unlinked: bool) -> Path | None:
         # A link takes no room, but the script may need the room that its deletion would have freed.
         room = file_system.free_bytes(self.folder)
         if 2 * size > BUDGET_BYTES - used or 2 * (used + size) > room:
             return None
-        place = self.folder / "copies" / f"{secrets.token_hex(6)}-{source.name[-50:]}"
         with suppress(OSError):
-            return kept_files.keep(source, [place], *kept_files.means_against(in_place=not is_unlinked))
+            return kept_files.keep(
+                source, [self._new_place(source)], *kept_files.means_against(in_place=not is_unlinked)
+            )
         return None
 
     def _add(self, original: Original) -> bool:

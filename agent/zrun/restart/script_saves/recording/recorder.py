@@ -127,7 +127,7 @@ class SaveRecorder:
             # The training thread is writing its current state, so an ordinary save is in progress in this folder.
             self._state_folder = path.parent
             self._record_weights(save)
-            repeated_training.note_save(self._rank, self._ledger, save.step, path)
+            repeated_training.note_save(self._rank, self._ledger, save.step)
         if self._state_folder is not None:
             self.open_save.file_opened()
 
@@ -186,7 +186,7 @@ class SaveRecorder:
         save = self._async_saves.begin(SaveId(self._rank.attempt, self._training.step), folder)
         self.record_folder(folder)
         self._record_weights(save.id)
-        repeated_training.note_save(self._rank, self._ledger, save.id.step, folder)
+        repeated_training.note_save(self._rank, self._ledger, save.id.step)
         return save
 
     def end_async_save(self, save: AsyncSave, *, succeeded: bool) -> None:

@@ -28,6 +28,8 @@ class ResumeEvidence:
         self.checkpoints = history.checkpoints(earlier)
         """Earlier attempts' checkpoint files by path, oldest first. A resume has to read one of them."""
         self.references = References(ledger.node_dir, rank.rank)
+        self.held_paths: set[Path] = set()
+        """The files that zrun has kept before the script's start. A shell may have deleted them since."""
         self.has_read_lookalike = False
         """The script was given a checkpoint, and has read another file that is named like this job's checkpoints."""
 
@@ -188,7 +190,7 @@ class ResumeEvidence:
         newest_first = []
         for path in reversed(self.checkpoints):
             # A file that this attempt has replaced or deleted was still there when the script could have resumed.
-            is_replaced_or_deleted = path not in self._earlier_files
+            is_replaced_or_deleted = path not in self._earlier_files or path in self.held_paths
             # A script that takes steps has written an early file to prepare its training, and not as a checkpoint.
             if not self.checkpoints[path].is_early and (is_replaced_or_deleted or _is_usable(path)):
                 newest_first.append(path)

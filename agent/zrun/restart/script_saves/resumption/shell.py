@@ -46,6 +46,8 @@ class Resumption:
     ) -> None:
         self.checkpoints = evidence.checkpoints
         """The checkpoint files of earlier attempts, by path. The dict is shared with `evidence`."""
+        self.held_paths = evidence.held_paths
+        """So is this set."""
         self.has_workers = False
         """The script has started processes that may train."""
         self._workers_stepped = False

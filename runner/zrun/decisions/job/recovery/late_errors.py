@@ -1,8 +1,8 @@
 """Keeps a restart from repeating a whole training because of an error that has followed it.
 
 A *late error* is the script's own, and comes before it has gone on to another training batch, as from a bug in its
-last lines. Only a restart shows whether the script loads its save. So the job restarts, and its ranks are told of the
-error. If the script had saved weights after that step, and then loads nothing, they report the risk that ends the job.
+last lines. Only the ranks know the script's saves, so they start again, and are told of the error. If the script had
+saved weights after that step, and cannot be expected to resume or loads nothing, they end the job.
 """
 
 from typing import Final
