@@ -224,7 +224,6 @@ def search_bad_sample(rank: RankContext, error: BaseException) -> None:
 def send_final(rank: RankContext, error: BaseException, before: Callable[[], None]) -> None:
     """Run `before`, then send the final error report, both out of the reach of signal handlers."""
     rank.has_script_ended = True
-    retry_if_interrupted(lambda: record_origin(rank, error))
     retry_if_interrupted(lambda: search_bad_sample(rank, error))  # on this thread, to which the dataset may be bound
 
     def write() -> None:
