@@ -50,6 +50,7 @@ _SESSION_UNWATCHED: Final = (
 _installed: list[Tracker] = []
 _keepers: list[OriginalKeeper] = []
 """Holds the tracker's keeper of originals, in an automatic restart."""
+_session_listeners: list[Callable[[FileEvent], object]] = []
 
 
 def current() -> Tracker | None:
@@ -199,11 +200,20 @@ def _report_to_keeper(describe: Callable[[], FileEvent | None]) -> None:
 
 def report_under_session(describe: Callable[[], FileEvent | None]) -> None:
     """A Session's script is not tracked, but the originals of the files that it replaces are kept."""
+    for listener in _session_listeners:
+        with file_stream.paused(), suppress(OSError):
+            if (event := describe()) is not None:
+                listener(event)
     if _keepers and _keepers[0].is_active and training_of(_installed[0].rank).uses_session:
         _report_to_keeper(describe)
 
 
 # What other code tells or asks the tracker
+
+
+def follow_session_writes(listener: Callable[[FileEvent], object]) -> None:
+    """Call `listener` before a Session's script overwrites a file, or moves another over it. It replaces any other."""
+    _session_listeners[:] = [listener]
 
 
 def session_begins() -> None:

@@ -8,6 +8,7 @@ Each *scan* walks from the variables of the functions that run the loop, and lea
     tensors.py      finds those modules and sets that change, such as an average of the weights
     counters.py     finds the integers that count, and compares them after a resume
     numbers.py      does the same for other numbers, such as a best score
+    best_scores.py  keeps a restart that has lost such a score from replacing the best save
     carried.py      decides whether such a number, or a single tensor, is state
     assignments.py  tells from the source how a variable is assigned
     uses.py         tells from the source what it is used for
@@ -15,6 +16,6 @@ Each *scan* walks from the variables of the functions that run the loop, and lea
 Values alone cannot show that a count will be reset at step 100, that new tensors were computed from the old ones,
 or that a sum is only printed. The source is read for these questions.
 
-A finding may be wrong, so it is only reported. A scan changes no variable, keeps no reference to the script's objects,
-starts no collective, and never waits for a device.
+A scan changes no variable, keeps no reference to the script's objects, starts no collective, and never waits for a
+device.
 """

@@ -5,9 +5,13 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zrun.core.diagnosis.device_errors import device_error_code
+from zrun.core.diagnosis.risks import BEST_SCORE_RESET
 from zrun.core.errors import message_of
+from zrun.core.guard import Guard
+from zrun.restart.script_saves.hooks import follow_session_writes
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.state.audit.exemptions import Exemptions
+from zrun.state.audit.variables.best_scores import BestScores
 from zrun.state.audit.variables.copies import MAX_SCAN_INTERVAL
 from zrun.state.audit.variables.counters import Counters
 from zrun.state.audit.variables.numbers import Numbers
@@ -71,6 +75,10 @@ class VariableAudit:
         self._has_begun = True
         self.record["unsaved"] = {}
         self.scan()
+        if self._numbers.reset and self._context.is_fatal(BEST_SCORE_RESET):
+            scores = BestScores(self._context, self._scopes, self._numbers.reset)
+            guard = Guard("the protection of the best save", self._context.warn)
+            follow_session_writes(guard.wrap(scores.before_write))
 
     def step_computed(self, *, has_updated: bool) -> None:
         """Scan if that is due. `has_updated` says that an optimizer has stepped in this attempt."""

@@ -25,7 +25,7 @@ def is_carried_state(walk: VariableWalk, entry: Found) -> bool:
     if not writes or is_reset or walk.has_new_holder(entry):
         return False
 
-    uses = _Uses(walk, entry)
+    uses = Uses(walk, entry)
     if uses.is_copied_to_run_state():
         return False
     # An integer that is only compared says when something is due, as in `if step - last_logged > interval`.
@@ -43,7 +43,11 @@ def _keeps_old_value(walk: VariableWalk, write: Assignment) -> bool:
     return not write.loops or (scope is not None and scope.line in write.loops[-1])
 
 
-class _Uses:
+def symbol_of(entry: Found) -> Symbol:
+    return Symbol("" if entry.context.function == MODULE else entry.context.function, entry.path)
+
+
+class Uses:
     """The uses of one value, in the files that run the loop and in those of its holder's class."""
 
     def __init__(self, walk: VariableWalk, entry: Found) -> None:
@@ -52,8 +56,8 @@ class _Uses:
         owner = entry.holder.value if entry.holder else None
         self._files = [source_of(file).uses for file in walk.files_of(owner)]
         self._classes = {base.__name__ for base in walk.own_classes(owner)}
-        self._scope = "" if entry.context.function == MODULE else entry.context.function
-        self._symbols = {Symbol(self._scope, entry.path)}
+        self._scope = symbol_of(entry).scope
+        self._symbols = {symbol_of(entry)}
         self._symbols |= {Symbol(name, f"self.{entry.key}") for name in self._classes}
 
     def is_compared(self) -> bool:
@@ -63,14 +67,33 @@ class _Uses:
         items = tuple(f".state[{key}]" for key in self._walk.run_state)
         return any(target.path.endswith(items) for symbol in self._symbols for target in self._targets(symbol))
 
+    def find_rivals(self) -> set[Symbol]:
+        """Return what this value is both compared with and replaced by, as a best score is by the latest one."""
+        pairs = [(file, symbol) for file in self._files for symbol in self._symbols]
+        opponents = {other for file, symbol in pairs for other in file.opponents.get(symbol, ())}
+        return opponents & {other for file, symbol in pairs for other in file.copied_from.get(symbol, ())}
+
+    def decides_running_line(self) -> bool:
+        """Whether one of the running functions is under a condition that depends on this value."""
+        reached = self.follow()
+        return any(
+            scope.line in lines and not tested.isdisjoint(reached)
+            for scope in self._walk.scopes
+            for lines, tested in source_of(scope.file).uses.conditions
+        )
+
     def reaches_training(self) -> bool:
+        return TRAINING in self.follow()
+
+    def follow(self) -> set[Symbol]:
+        """Return all that this value flows into, and its own symbols."""
         reached = set(self._symbols)
         waiting = list(reached)
         while waiting:
             targets = self._targets(waiting.pop()) - reached
             reached |= targets
             waiting += targets
-        return TRAINING in reached
+        return reached
 
     def _targets(self, symbol: Symbol) -> set[Symbol]:
         targets = {target for file in self._files for target in file.flows.get(symbol, ())}

@@ -6,8 +6,10 @@ They are reported only after the resume, because the script may restore them by 
 import time
 from collections.abc import Mapping
 
+import torch
+
 from zrun.restart.verify.results import FoundRisk, Risk
-from zrun.state.audit.variables.carried import is_carried_state
+from zrun.state.audit.variables.carried import Uses, is_carried_state
 from zrun.state.audit.variables.walk import VariableWalk, key_of
 
 
@@ -16,6 +18,8 @@ class Numbers:
 
     def __init__(self, saved: Mapping[str, list[str]]) -> None:
         self._to_compare = dict(saved)
+        self.reset: dict[str, list[str]] = {}
+        """By key, the initial and the saved value of each number that the resume has put back."""
         self._initial: dict[str, str] = {}
         self._clock_starts = {clock: clock() for clock in (time.time, time.monotonic)}
 
@@ -28,10 +32,18 @@ class Numbers:
             key = key_of(entry)
             text = str(entry.value)
             self._initial[key] = previous.get(key, text)
+            if text == self._initial[key] and key in self.reset:
+                numbers[key] = self.reset[key]  # a further restart has lost it too
             if text == self._initial[key] or key in counters or self._is_timestamp(entry.value):
                 continue
             if is_carried_state(walk, entry):
                 numbers[key] = [self._initial[key], text]
+        # A best score may begin as a number, and go on as a tensor, whose value would mean a wait for the device.
+        for entry in walk.holders:
+            if (key := key_of(entry)) in previous and torch.is_tensor(entry.value):
+                self._initial[key] = previous[key]
+                if Uses(walk, entry).find_rivals() and is_carried_state(walk, entry):
+                    numbers[key] = [previous[key], "a tensor"]
         return numbers
 
     def compare(self, walk: VariableWalk) -> list[FoundRisk]:
@@ -40,8 +52,9 @@ class Numbers:
             return []
         risks = {}
         for entry in walk.numbers:
-            initial, saved = self._to_compare.get(key_of(entry), (None, None))
+            initial, saved = self._to_compare.get(key_of(entry), ("", ""))
             if str(entry.value) == initial:
+                self.reset[key_of(entry)] = [initial, saved]
                 what = f"{entry.path} was {saved} at the save, and is {initial} again after the resume"
                 hint = f"keep it in run.state, or exempt it with --set checkpoint.transient={entry.path}"
                 risks[entry.path] = FoundRisk(Risk.COUNTER_NOT_RESTORED, what, hint)

@@ -6,6 +6,7 @@ function that returns it. The order of the lines is not considered.
 
 import ast
 from collections import defaultdict
+from itertools import permutations
 from typing import Final, NamedTuple
 
 
@@ -26,6 +27,12 @@ class FileUses(ast.NodeVisitor):
         self.flows: dict[Symbol, set[Symbol]] = defaultdict(set)
         self.compared: set[Symbol] = set()
         """What is compared by size with another variable, as in `accuracy > best`."""
+        self.opponents: dict[Symbol, set[Symbol]] = defaultdict(set)
+        """For each of those, what is on the other side."""
+        self.copied_from: dict[Symbol, set[Symbol]] = defaultdict(set)
+        """What is assigned to each without any arithmetic, as in `best = accuracy` or `best = max(best, accuracy)`."""
+        self.conditions: list[tuple[range, set[Symbol]]] = []
+        """For each `if`, its lines, and what it tests."""
         self._class = ""
         self._result = Symbol("", "")
         self._scope_by_name: dict[str, str] = {}
@@ -63,6 +70,11 @@ class FileUses(ast.NodeVisitor):
             self._param_groups |= self._symbols_in(node.target)
         self.generic_visit(node)
 
+    def visit_If(self, node: ast.If) -> None:
+        last_line = node.end_lineno or node.lineno
+        self.conditions.append((range(node.lineno, last_line + 1), self._symbols_in(node.test)))
+        self.generic_visit(node)
+
     def visit_Assign(self, node: ast.Assign) -> None:
         for target in node.targets:
             self._assign(target, node.value)
@@ -80,6 +92,9 @@ class FileUses(ast.NodeVisitor):
         sides = [self._symbols_in(side) for side in (node.left, *node.comparators)]
         if isinstance(node.ops[0], ORDERINGS) and all(sides):
             self.compared.update(*sides)
+            for side, other_side in permutations(sides, 2):
+                for symbol in side:
+                    self.opponents[symbol] |= other_side
         self.generic_visit(node)
 
     def visit_Call(self, node: ast.Call) -> None:
@@ -105,6 +120,8 @@ class FileUses(ast.NodeVisitor):
                 self._flow(value, TRAINING)
             case _ if symbol := self._symbol(target):
                 self._flow(value, symbol)
+                if not any(isinstance(part, ast.BinOp) for part in ast.walk(value)):
+                    self.copied_from[symbol] |= self._symbols_in(value)
             case ast.Subscript(value=container, slice=index):
                 self._assign(container, value)
                 self._assign(container, index)

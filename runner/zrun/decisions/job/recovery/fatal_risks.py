@@ -8,7 +8,14 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final
 
-from zrun.core.diagnosis.risks import FILES_EDITED, OPTIMIZER_RESET, STATE_LOST, TRAINING_REPEATED, TRAINING_RESET
+from zrun.core.diagnosis.risks import (
+    BEST_SCORE_RESET,
+    FILES_EDITED,
+    OPTIMIZER_RESET,
+    STATE_LOST,
+    TRAINING_REPEATED,
+    TRAINING_RESET,
+)
 
 
 class Start(Enum):
@@ -28,6 +35,7 @@ STOPS_AT: Final[Mapping[str, frozenset[Start]]] = {
     TRAINING_REPEATED: frozenset({Start.RESTART}),
     TRAINING_RESET: frozenset({Start.RESTART}),
     OPTIMIZER_RESET: frozenset({Start.RESTART}),
+    BEST_SCORE_RESET: frozenset({Start.RESTART}),
     STATE_LOST: frozenset({Start.RESTART, Start.WANTED_RESTART, Start.REQUEUE}),
     FILES_EDITED: frozenset({Start.RESTART, Start.WANTED_RESTART}),
 }
