@@ -143,6 +143,10 @@ class AttributeState:
 
     # Saving
 
+    def find_owners(self) -> dict[str, Any]:
+        """Return the top-level owners by name."""
+        return self._finder.owners()
+
     def state_dict(self) -> dict[str, Any]:
         try:
             state = self._saver.make_records(self._setup_outlines)

@@ -42,6 +42,7 @@ from zrun.restart.saves.save_adapter import SaveAdapter
 from zrun.restart.script_saves import hooks, room
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.attributes.attribute_state import AttributeState
+from zrun.state.audit.variables.frameworks import FrameworkVariables
 from zrun.state.components import rng
 from zrun.state.components.train_state import TrainState
 from zrun.state.resume.cache_policy import CachePolicy
@@ -131,6 +132,8 @@ class ManagedTraining(Saver):
 
         self._state: TrainState | None = None
         self._attribute_state: AttributeState | None = None
+        self._variables: FrameworkVariables | None = None
+        self._variable_guard = Guard("the audit of the script's variables", self._context.warn)
         self._framework_step = 0
         """The framework's step at the last safe point."""
         self._step_offset = 0
@@ -347,6 +350,10 @@ class ManagedTraining(Saver):
         self._state_saver.policy = self._policy
         self._state_saver.after_snapshot = self._snapshot_frameworks_save
 
+        if self._context.rank == 0 and self._attribute_state is not None and (tracker := hooks.current()) is not None:
+            arguments = (tracker, self.id, state, self._attribute_state.find_owners, self._framework_step)
+            self._variables = self._variable_guard.call(FrameworkVariables, *arguments)
+
         sequence.newest = None
         sequence.use = Use.TAKEN
         self._stage = _ManagedStage.RUNNING
@@ -392,6 +399,8 @@ class ManagedTraining(Saver):
         except Exception as error:
             if not self.guard.absorbs(error):
                 raise
+        if self._variables is not None:
+            self._variable_guard.call(self._variables.step_done, step, is_saved=self._framework_saved)
         if self._extra_saver is not None:
             # A requested save need not repeat a checkpoint that the framework has just written.
             self._extra_saver.step = None if self._framework_saved else step
@@ -417,7 +426,12 @@ class ManagedTraining(Saver):
     # Overrides of Saver. `safe_point` has the Training end the step, which calls `snapshot` and then `save`.
 
     def begin_step(self) -> None:
+        self._begin_audit()
         self._state_saver.begin_step()
+
+    def _begin_audit(self) -> None:
+        if self._variables is not None:
+            self._variable_guard.call(self._variables.begin)
 
     def snapshot(self, *, last: bool) -> None:
         # Take no snapshot after a step whose batch was skipped as bad. It has added no work, and the job needs the
@@ -475,6 +489,7 @@ class ManagedTraining(Saver):
         """Take a last snapshot, so that a fault after the training does not repeat it. Collective."""
         if not self._is_running:
             return
+        self._begin_audit()  # a resume may have had no step left
         with self.guard:
             if step > self._framework_step:
                 self._end_last_step(step, position)
@@ -512,6 +527,7 @@ class ManagedTraining(Saver):
             self._state_saver.attach(TrainState())
 
     def _release(self) -> None:
+        self._variables = None
         if self._is_running:
             self._sequence.use = Use.FREE
         if self._state_saver.policy is self._policy:  # the saver is shared, so leave another training's policy alone

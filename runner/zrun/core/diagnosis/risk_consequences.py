@@ -16,6 +16,7 @@ CONSEQUENCES: Final = {
     "unfinished-training": "a new run could overwrite an unfinished one",
     "training-reset": "a restart would spoil the training",
     "optimizer-reset": "a restart would spoil the training",
+    "module-lost": "a restart would spoil the training",
     "best-score-reset": "a restart would replace the best model",
     "training-state-lost": "a restart would spoil the training",
     "training-repeated": "a restart would repeat the training",

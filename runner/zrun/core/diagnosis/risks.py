@@ -28,11 +28,13 @@ TRAINING_RESET: Final = "training-reset"
 """Always ends the job: an automatic restart has read a checkpoint, but has the weights or rates of the first steps."""
 OPTIMIZER_RESET: Final = "optimizer-reset"
 """Always ends the job: zrun has filled in the resume option, and the script has loaded the weights alone."""
+MODULE_LOST: Final = "module-lost"
+"""Always ends the job: a restart under Trainer or Lightning lacks a changing module or average in a variable."""
 BEST_SCORE_RESET: Final = "best-score-reset"
 """Always ends the job: a Session's restart has forgotten its best score, and is about to replace the best save."""
 STATE_LOST: Final = "training-state-lost"
 """Always ends the job: a resume that nobody has asked for would lose an object that was not passed to Session."""
-SPOILING_RESTART: Final = frozenset({TRAINING_RESET, OPTIMIZER_RESET, BEST_SCORE_RESET, STATE_LOST})
+SPOILING_RESTART: Final = frozenset({TRAINING_RESET, OPTIMIZER_RESET, MODULE_LOST, BEST_SCORE_RESET, STATE_LOST})
 """The verdict gives these as the reason why the job has not recovered from the fault before them."""
 DAMAGING_RESTART: Final = frozenset({TRAINING_REPEATED, EDITED_TRAINING}) | SPOILING_RESTART
 """When zrun ends a restart for one of these, it puts back the files that the restart has replaced or deleted."""

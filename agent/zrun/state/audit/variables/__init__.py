@@ -6,6 +6,7 @@ Each *scan* walks from the variables of the functions that run the loop, and lea
     scopes.py       reads the variables of the running frames
     walk.py         lists the modules, sets of tensors and numbers that they hold
     tensors.py      finds those modules and sets that change, such as an average of the weights
+    frameworks.py   does so under Trainer and Lightning, by version counters alone
     counters.py     finds the integers that count, and compares them after a resume
     numbers.py      does the same for other numbers, such as a best score
     best_scores.py  keeps a restart that has lost such a score from replacing the best save

@@ -178,6 +178,9 @@ class FileAssignments(ast.NodeVisitor):
         if _is_call_of_locals(node):
             self.locals_lines.add(node.lineno)
         match node.func:
+            case ast.Attribute(value=receiver, attr="load_state_dict"):
+                is_update = any(_reads(value, receiver) for value in node.args)
+                self._add(receiver, Form.UPDATE if is_update else Form.OTHER, is_in_place=True)
             case ast.Attribute(value=receiver, attr=method) if _is_in_place(method):
                 tensor = _written_tensor(receiver)
                 is_update = method not in _OVERWRITING_METHODS or any(_reads(value, tensor) for value in node.args)

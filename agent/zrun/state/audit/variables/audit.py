@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 from zrun.core.diagnosis.device_errors import device_error_code
 from zrun.core.diagnosis.risks import BEST_SCORE_RESET
@@ -12,7 +12,7 @@ from zrun.restart.script_saves.hooks import follow_session_writes
 from zrun.restart.verify.results import FoundRisk, Risk
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.audit.variables.best_scores import BestScores
-from zrun.state.audit.variables.copies import MAX_SCAN_INTERVAL
+from zrun.state.audit.variables.copies import steps_until_scan
 from zrun.state.audit.variables.counters import Counters
 from zrun.state.audit.variables.numbers import Numbers
 from zrun.state.audit.variables.scopes import Scopes
@@ -21,9 +21,6 @@ from zrun.state.audit.variables.walk import VariableWalk
 from zrun.state.components.train_state import TrainState
 from zrun.watch.rank.context import RankContext
 from zrun.watch.steps.optimizers import is_capturing
-
-_SCANS_PER_AGE: Final = 4
-"""The interval between scans grows with the attempt: after 100 steps, it is 25. All ranks pause in the same step."""
 
 
 class VariableAudit:
@@ -86,7 +83,7 @@ class VariableAudit:
         is_first_update = has_updated and not self._has_updated
         self._has_updated = has_updated
         if is_first_update or self._steps_done >= self._next_scan:
-            self._next_scan = self._steps_done + min(self._steps_done // _SCANS_PER_AGE + 1, MAX_SCAN_INTERVAL)
+            self._next_scan = self._steps_done + steps_until_scan(self._steps_done)
             self.scan()
             return
         if not is_capturing():

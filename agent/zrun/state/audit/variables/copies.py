@@ -15,6 +15,7 @@ from zrun.watch.objects.digests import is_dense
 
 MAX_SCAN_INTERVAL: Final = 256
 """The most steps between two scans. Each save has a scan too."""
+_SCANS_PER_AGE: Final = 4
 _MAX_SOURCES: Final = 4
 _MAX_CANDIDATES: Final = 8
 _SAMPLES: Final = 32
@@ -23,6 +24,11 @@ _STRIDE: Final = 7919
 _MIN_SIMILARITY: Final = 0.5
 """The cosine of unrelated samples is about 0, with a standard deviation of 0.18."""
 INTEGERS_BY_SIZE: Final = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def steps_until_scan(steps_done: int) -> int:
+    """The interval grows with the attempt: after 100 steps, it is 26. All ranks pause in the same step."""
+    return min(steps_done // _SCANS_PER_AGE + 1, MAX_SCAN_INTERVAL)
 
 
 def can_sample(part: torch.Tensor) -> bool:

@@ -9,7 +9,7 @@ device arrives later. Of a tensor that foreign_modules.py forbids to read, only 
 
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
@@ -61,10 +61,8 @@ class UnsavedTensors:
         previous = self._watched
         self._watched = {}
         weights = _Weights(walk)
-        # Modules come first and single tensors last, so that a tensor is named after the most that holds it.
-        holders = sorted(walk.holders, key=lambda entry: (torch.is_tensor(entry.value), not _is_module(entry)))
         has_counterpart = False
-        for entry in holders:
+        for entry in _sort_holders(walk):
             key = key_of(entry)
             # A variable may hold a batch of a tensor subclass, whose code would run even for its shape.
             with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
@@ -106,6 +104,22 @@ class UnsavedTensors:
         if has_changed and key not in self._changed:
             self._changed.add(key)
             self._on_change(values["path"], values["hint"])
+
+
+def find_unsaved_models(walk: VariableWalk) -> Iterator[tuple[Found, list[torch.Tensor]]]:
+    """Yield the unsaved modules and sets of tensors like the weights, except an engine's. This reads no tensor."""
+    weights = _Weights(walk)
+    for entry in _sort_holders(walk):
+        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+            tensors = weights.without_foreign(weights.take_unsaved(entry))
+            is_model = bool(tensors) and weights.is_model(entry, tensors)
+        if is_model:
+            yield entry, tensors
+
+
+def _sort_holders(walk: VariableWalk) -> list[Found]:
+    """Modules come first and single tensors last, so that a tensor is named after the most that holds it."""
+    return sorted(walk.holders, key=lambda entry: (torch.is_tensor(entry.value), not _is_module(entry)))
 
 
 class _Weights:
@@ -150,13 +164,16 @@ class _Weights:
             if not tensors or not (self._mirrors_weights(tensors) or _is_carried_tensor(self._walk, entry)):
                 return []
         if self._unreadable and (not isinstance(holder, nn.Module) or self._walk.foreign_modules.is_skipped(holder)):
-            tensors = [tensor for tensor in tensors if _memory_of(tensor) not in self._unreadable]
+            tensors = self.without_foreign(tensors)
         unsaved = [
             tensor for tensor in tensors if not is_lazy(tensor) and _memory_of(tensor) not in self._accounted_for
         ]
         if unsaved:
             self._accounted_for.update(map(_memory_of, unsaved))
         return unsaved
+
+    def without_foreign(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        return [tensor for tensor in tensors if _memory_of(tensor) not in self._unreadable]
 
     def is_model(self, entry: Found, tensors: list[torch.Tensor]) -> bool:
         """Whether the holder has parameters or mirrors the weights, unlike a metric object or a running loss."""

@@ -246,9 +246,9 @@ class VariableWalk(_ScriptWalker):
             class_names = {None, *(base.__name__ for base in type(owner).__mro__)}
             named = [other for file in self.files_of(owner) for other in source_of(file).members.get(entry.key, [])]
             assignments = [other for other in named if other.owner in class_names]
-        return list(filter(self._may_repeat, assignments))
+        return list(filter(self.may_repeat, assignments))
 
-    def _may_repeat(self, assignment: Assignment) -> bool:
+    def may_repeat(self, assignment: Assignment) -> bool:
         scope = self.running_scope(assignment)
         if scope is None:
             return assignment.function not in {"__init__", "__post_init__"}

@@ -11,6 +11,7 @@ from typing import Final
 from zrun.core.diagnosis.risks import (
     BEST_SCORE_RESET,
     FILES_EDITED,
+    MODULE_LOST,
     OPTIMIZER_RESET,
     STATE_LOST,
     TRAINING_REPEATED,
@@ -35,6 +36,7 @@ STOPS_AT: Final[Mapping[str, frozenset[Start]]] = {
     TRAINING_REPEATED: frozenset({Start.RESTART}),
     TRAINING_RESET: frozenset({Start.RESTART}),
     OPTIMIZER_RESET: frozenset({Start.RESTART}),
+    MODULE_LOST: frozenset({Start.RESTART}),
     BEST_SCORE_RESET: frozenset({Start.RESTART}),
     STATE_LOST: frozenset({Start.RESTART, Start.WANTED_RESTART, Start.REQUEUE}),
     FILES_EDITED: frozenset({Start.RESTART, Start.WANTED_RESTART}),

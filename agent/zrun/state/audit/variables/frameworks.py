@@ -1,0 +1,161 @@
+"""Ends a restart under Trainer or Lightning that lacks a changing module or average in one of the script's variables.
+
+zrun saves the attributes of the trainer and its callbacks, but no variable. The script has not asked for an audit, and
+may hold an inference engine, whose tensors kill the rank if they are read while it sleeps. So no tensor is read here:
+
+- A module has changed if its *version* has: the sum of its tensors' counts of writes in place. A write through `.data`
+  does not count, and goes unnoticed.
+- It is a plain copy, as for an evaluation, if the source only overwrites it.
+- The script has restored it by itself if a resume begins with another version than the training did.
+
+Rank 0 keeps its findings in the ledger, because a resume may be from zrun's state or from the framework's checkpoint.
+"""
+
+import math
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from torch import Tensor, nn
+
+from zrun.core.diagnosis.risks import MODULE_LOST
+from zrun.core.strings.formatting import format_list
+from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify.results import FoundRisk, Risk, describe_resume_command, end_job
+from zrun.state.audit.exemptions import Exemptions
+from zrun.state.audit.variables.assignments import FROM_OLD_VALUE, source_of
+from zrun.state.audit.variables.carried import Uses
+from zrun.state.audit.variables.copies import steps_until_scan
+from zrun.state.audit.variables.scopes import Scopes
+from zrun.state.audit.variables.tensors import find_unsaved_models
+from zrun.state.audit.variables.walk import VariableWalk, key_of
+from zrun.state.components.train_state import TrainState
+from zrun.state.data.walker import Found
+from zrun.watch.objects.digests import version_of
+from zrun.watch.steps.training import training_of
+
+_EVENT: Final = "unsaved-modules"
+"""Has the `training`, each module's `initial` version, and the step by which each has `changed`, all by key."""
+_MAX_NAMED: Final = 4
+
+
+class FrameworkVariables:
+    """Follows one training that has `done` steps. `find_owners` returns the objects whose attributes zrun saves."""
+
+    def __init__(
+        self,
+        tracker: Tracker,
+        training: str,
+        state: TrainState,
+        find_owners: Callable[[], Mapping[str, Any]],
+        done: int,
+    ) -> None:
+        self._tracker = tracker
+        self._rank = tracker.rank
+        self._training = training
+        self._state = state
+        self._find_owners = find_owners
+        self._first_step = done
+        self._scopes = Scopes("__main__", lambda _: None)
+        self._has_begun = False
+        self._next_scan = done + 1
+
+        earlier = [entry for entry in tracker.entries if entry["event"] == _EVENT and entry["training"] == training]
+        self._has_earlier_record = bool(earlier)
+        self._initial: dict[str, int] = dict(earlier[-1]["initial"]) if earlier and done else {}
+        self._changed: dict[str, int] = dict(earlier[-1]["changed"]) if earlier and done else {}
+        self._latest: dict[str, tuple[weakref.ref[Tensor], int]] = {}
+        """By key, the first tensor and the version in the latest scan."""
+        self._restored: set[str] = set()
+
+    def begin(self) -> None:
+        """Call after the script's hooks for the start of training. Only the first call counts."""
+        if self._has_begun or (self._first_step and not self._has_earlier_record):  # its initial versions are unknown
+            return
+        self._has_begun = True
+        self._scan(self._first_step)
+        versions = {key: version for key, (_, version) in self._latest.items()}
+        if not self._first_step:
+            self._initial = versions
+            if versions or self._has_earlier_record:
+                self._record()
+            return
+
+        self._restored = {key for key, version in versions.items() if version != self._initial.get(key)}
+        names = self._name_lost(self._first_step)
+        if names:
+            self._report_loss(names)
+        self._announce()
+
+    def step_done(self, step: int, *, is_saved: bool) -> None:
+        """`is_saved` says that the framework has written a checkpoint of this step."""
+        if self._has_begun and (is_saved or step >= self._next_scan):
+            self._next_scan = step + steps_until_scan(step - self._first_step)
+            self._scan(step)
+
+    def _scan(self, step: int) -> None:
+        owners = {name: owner for name, owner in self._find_owners().items() if not isinstance(owner, nn.Module)}
+        walk = VariableWalk(self._scopes.read(), self._scopes.is_own, self._state, owners)
+        changed = dict(self._changed)
+        previous = self._latest
+        self._latest = {}
+        for entry, tensors in find_unsaved_models(walk):
+            key = key_of(entry)
+            version = sum(map(version_of, tensors))
+            self._latest[key] = (weakref.ref(tensors[0]), version)
+            if key in previous and previous[key][0]() is tensors[0]:
+                _, previous_version = previous.pop(key)
+                if version != previous_version and key not in changed and not _is_overwritten(walk, entry):
+                    changed[key] = step
+
+        # The script has dropped the others, or has made them anew.
+        changed = {key: changed_by for key, changed_by in changed.items() if key not in previous}
+        if changed != self._changed:
+            self._changed = changed
+            self._record()
+            self._announce()
+
+    def _name_lost(self, step: float) -> list[str]:
+        """Return the paths of what a resume from `step` lacks."""
+        keys = [key for key, changed_by in self._changed.items() if changed_by <= step and key not in self._restored]
+        paths = dict.fromkeys(key.partition(":")[2] for key in keys)
+        return [path for path in paths if not Exemptions().covers(path)]
+
+    def _record(self) -> None:
+        with self._tracker.paused():
+            self._tracker.ledger.append(_EVENT, training=self._training, initial=self._initial, changed=self._changed)
+
+    def _announce(self) -> None:
+        reason = ""
+        if names := self._name_lost(math.inf):
+            reason = (
+                f"a restart would lose {format_list(names, _MAX_NAMED)}, unless the script restores that "
+                f"(--set checkpoint.transient={','.join(names)} accepts the loss)"
+            )
+        training_of(self._rank).protection_reporter.note_stop(MODULE_LOST, reason)
+
+    def _report_loss(self, names: list[str]) -> None:
+        listed = format_list(names, _MAX_NAMED)
+        remedy = (
+            f"keep {listed} in an attribute of a callback, which zrun saves, or exempt what a resume does not need "
+            f"with --set checkpoint.transient={','.join(names)}"
+        )
+        if self._rank.is_fatal(MODULE_LOST):
+            what = f"a resume from step {self._first_step} would lose {listed}, which zrun does not save"
+            hint = f"to go on without that state, run {describe_resume_command()}. For later faults, {remedy}"
+            end_job(self._rank, MODULE_LOST, what, hint)
+        what = f"{listed} changes during training but is not saved, so the resume has reset it"
+        FoundRisk(Risk.VARIABLE_NOT_SAVED, what, remedy).report(self._rank)
+
+
+def _is_overwritten(walk: VariableWalk, entry: Found) -> bool:
+    """Whether the source makes a plain copy of it, as with `load_state_dict` or `copy_`, also under another name."""
+    writes = walk.writes_in_training(entry)
+    sources = [source_of(file) for file in walk.files_of(entry.holder.value if entry.holder else None)]
+    for symbol in Uses(walk, entry).follow():
+        named = [write for source in sources for write in source.variables.get(symbol.path, ())]
+        writes += [write for write in named if symbol.scope in {"", write.function} and walk.may_repeat(write)]
+
+    are_updates = {write.form in FROM_OLD_VALUE for write in writes if write.is_in_place}
+    # A module that is also updated is an average with a warm-up. Other tensors are then a sum that begins again.
+    return are_updates == {False} if isinstance(entry.value, nn.Module) else False in are_updates

@@ -1,0 +1,175 @@
+"""Under Trainer or Lightning, a restart ends if it lacks a changing module in a variable. No tensor is read for that."""
+
+import importlib.util
+import json
+import shutil
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from textwrap import indent
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+from tests.support.restart.starts import settings_of
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.formats.script_saves.ledger import Ledger
+from zrun.restart.verify import results
+from zrun.state.audit.variables.frameworks import FrameworkVariables
+from zrun.state.components.train_state import TrainState
+from zrun.watch.rank import context
+from zrun.watch.steps.training import training_of
+
+GOLDEN = Path(__file__).parents[2] / "golden/unsaved-modules-1/node-0/saved-work.jsonl"
+SCRIPT = """
+import copy, torch
+from torch import nn
+
+class Callback:
+    def step(self, step):
+        with torch.no_grad():
+{step}
+
+def refresh(target):
+    target.load_state_dict(model.state_dict())
+
+model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
+{setup}
+train(model, Callback(), {held})
+"""
+COPY = "ema = copy.deepcopy(model)"
+TENSORS = "ema = [weight.detach().clone() for weight in model.parameters()]"
+FOLLOW = "for slow, fast in zip(ema.parameters(), model.parameters()): slow.lerp_(fast, 0.1)"
+ENGINE = """
+class Engine(nn.Sequential): pass
+Engine.__module__ = 'json'
+ema = Engine(nn.Linear(4, 4), nn.Linear(4, 1))
+"""
+SOUND = {
+    "frozen teacher": (COPY, "ema(torch.ones(4))"),
+    "copy for an evaluation": (COPY, "if step % 3 == 0: ema.load_state_dict(model.state_dict())"),
+    "copy by a function": (COPY, "refresh(ema)"),
+    "copy by hand": (COPY, "for old, new in zip(ema.parameters(), model.parameters()): old.copy_(new)"),
+    "copy in a list": (TENSORS, "for old, new in zip(ema, model.parameters()): old.copy_(new)"),
+    "new copy": (COPY, "globals()['ema'] = copy.deepcopy(model)"),
+    "dropped": (COPY, f"if step == 5: globals()['ema'] = None\nif ema:\n    {FOLLOW}"),
+    "sum that begins again": (TENSORS, "for total in ema: total.add_(1) if step % 4 else total.zero_()"),
+    "metric": ("ema = nn.Module()\nema.register_buffer('counts', torch.zeros(4, 4))", "ema.counts += 1"),
+    "meter": ("ema = torch.zeros(())", "ema.add_(1)"),
+    "engine": (ENGINE, FOLLOW),
+    "restored by the script": (f"{COPY}\nif done: ema.load_state_dict(model.state_dict())", FOLLOW),
+    "changed only after the save": (COPY, f"if step > 10:\n    {FOLLOW}"),
+}
+LOST = {
+    "module": (COPY, FOLLOW),
+    "initialized by a load": (f"{COPY}\nema.load_state_dict(model.state_dict())", FOLLOW),
+    "with a warm-up": (COPY, f"if step < 3: refresh(ema)\n{FOLLOW}"),
+    "torch's": ("ema = torch.optim.swa_utils.AveragedModel(model)", "ema.update_parameters(model)"),
+    "list": (TENSORS, "for slow, fast in zip(ema, model.parameters()): slow.mul_(0.9).add_(fast, alpha=0.1)"),
+    "late": ("ema = None", f"if step == 3: globals()['ema'] = copy.deepcopy(model)\nif ema:\n    {FOLLOW}"),
+}
+
+
+class NoOperations(TorchDispatchMode):
+    def __torch_dispatch__(self, function, *_args, **_kwargs):
+        raise AssertionError(f"the audit has called {function}")
+
+
+@pytest.fixture
+def attempt(tmp_path, monkeypatch):
+    """Run the script up to step 14, after `done` steps. Any attempt after the first is an automatic restart."""
+    monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
+    (node := tmp_path / "node-0").mkdir()
+
+    def attempt(number, form, done=0, held="None", training="first", **settings):
+        settings = settings_of(number, **{"requested_attempt": 1} | settings)
+        rank = context.RankContext(0, 1, number, settings, event_writer=Mock())
+        monkeypatch.setattr(context, "_here", [rank])
+        ledger = Ledger(node, number, 0)
+        tracker = SimpleNamespace(rank=rank, ledger=ledger, entries=ledger.read(), paused=nullcontext)
+
+        def train(model, callback, attribute):
+            callback.attribute = attribute
+            audit = FrameworkVariables(tracker, training, TrainState(model), lambda: {"callback": callback}, done)
+            with NoOperations():
+                audit.begin()
+            for step in range(done + 1, 15):
+                callback.step(step)
+                with NoOperations():
+                    audit.step_done(step, is_saved=step == 10)
+
+        file = tmp_path / f"script{number}.py"
+        file.write_text(SCRIPT.format(setup=form[0], step=indent(form[1], " " * 12), held=held))
+        module = importlib.util.module_from_spec(importlib.util.spec_from_file_location("users_script", file))
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        vars(module).update(train=train, done=done)
+        with torch.random.fork_rng():
+            exec(compile(file.read_text(), file, "exec"), vars(module))
+        return rank
+
+    return attempt
+
+
+def stop_reason(rank):
+    return training_of(rank).protection_reporter.stop_reason
+
+
+# These must still restart
+
+
+@pytest.mark.parametrize("kind", SOUND)
+def test_a_restart_that_loses_nothing_goes_on(attempt, kind):
+    first = attempt(1, SOUND[kind])
+    assert not attempt(2, SOUND[kind], done=10).count_risks()
+    assert bool(stop_reason(first)) == (kind in {"restored by the script", "changed only after the save"})
+
+
+def test_a_script_that_has_restored_it_gets_no_further_forecast(attempt):
+    attempt(1, SOUND["restored by the script"])
+    for number in (2, 3):
+        assert not stop_reason(attempt(number, SOUND["restored by the script"], done=10))
+
+
+def test_an_average_that_a_callback_holds_is_saved_with_it(attempt):
+    assert not stop_reason(attempt(1, LOST["module"], held="ema"))
+    assert not attempt(2, LOST["module"], done=10, held="ema").count_risks()
+
+
+def test_a_start_over_goes_on(attempt):
+    attempt(1, LOST["module"])
+    assert not attempt(2, LOST["module"]).count_risks()
+
+
+def test_an_exempt_average_goes_on(attempt):
+    attempt(1, LOST["module"])
+    second = attempt(2, LOST["module"], done=10, transient=["ema"])
+    assert (second.count_risks(), stop_reason(second)) == (0, "")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"restarts_requested": True}, {"requested_attempt": 2}, {"requested_attempt": 2, "is_launch_unasked": True}],
+)
+def test_a_job_that_asks_for_restarts_a_resume_and_a_requeue_only_warn(attempt, settings):
+    attempt(1, LOST["module"])
+    assert attempt(2, LOST["module"], done=10, **settings).has_risk("variable-not-saved")
+
+
+# These stop
+
+
+def test_a_stored_record_ends_the_restart(attempt, tmp_path):
+    shutil.copy(GOLDEN, tmp_path / "node-0")
+    training = json.loads(GOLDEN.read_text().splitlines()[0])["training"]
+    with pytest.raises(ResumeRiskError, match="would lose ema"):
+        attempt(2, ("ema = None", "pass"), done=10, training=training)
+
+
+@pytest.mark.parametrize("kind", LOST)
+def test_a_restart_that_would_lose_it_is_announced_and_ended(attempt, kind):
+    assert "--set checkpoint.transient=ema" in stop_reason(attempt(1, LOST[kind]))
+    with pytest.raises(ResumeRiskError, match="from step 10 would lose ema, which"):
+        attempt(2, LOST[kind], done=10)
