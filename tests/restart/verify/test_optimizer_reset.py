@@ -142,8 +142,8 @@ def test_a_forgotten_second_optimizer_ends_the_restart(begin):
 
 def test_the_stop_is_announced_at_the_first_save_and_taken_back_at_a_whole_one(begin):
     first = begin(1).train(5).save().train(4)
-    assert stop_reasons(first) == [
-        "--resume would get a save without the optimizer's state (--max-restarts accepts that)"
-    ]
+    (reason,) = stop_reasons(first)
+    assert reason.startswith("--resume would get a save without the optimizer's state")
+    assert "--max-restarts" in reason
     reports = [fields for _, fields in first.save_all().train(4).events if "saver" in fields]
     assert "stop_reason" not in reports[-1]

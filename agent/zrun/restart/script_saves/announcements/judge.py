@@ -106,7 +106,10 @@ class SaveJudge:
         # A loop that zrun saves itself does not depend on the option.
         is_passed = not training_of(self._rank).savers and not self._tracker.resumption.started_over
         if option is not None and is_passed and self._describe_lack(is_export=is_export) and self._is_shared(path):
-            reason = f"{option.name} would get a save without the optimizer's state (--max-restarts accepts that)"
+            reason = (
+                f"{option.name} would get a save without the optimizer's state, unless the script rejects that "
+                "(--max-restarts accepts the loss)"
+            )
         if reason or self._has_forecast_stop:
             training_of(self._rank).protection_reporter.note_stop(OPTIMIZER_RESET, reason)
         self._has_forecast_stop = bool(reason)
