@@ -16,8 +16,8 @@ from tests.worker.hooked import install
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.hooks import audit_events
 from zrun.core.run_dir import RunFolder
-from zrun.formats.inputs import record
-from zrun.restart.inputs import hooks, recorder, versions
+from zrun.formats.inputs import record, versions
+from zrun.restart.inputs import hooks, recorder
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.resume.run_check import RunCheck
 

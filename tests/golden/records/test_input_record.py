@@ -4,7 +4,7 @@ import hashlib
 import json
 
 from zrun.formats.inputs import record
-from zrun.restart.inputs.comparison import InputChanges, find_changes
+from zrun.formats.inputs.comparison import InputChanges, find_changes
 
 
 def test_the_record_names_what_was_read_and_written(tmp_path):

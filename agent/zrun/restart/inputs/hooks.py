@@ -18,10 +18,10 @@ from zrun.core.storage import reads
 from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
 from zrun.formats.inputs import record
+from zrun.formats.inputs.comparison import InputChanges, find_changes
 from zrun.formats.inputs.record import Entry
 from zrun.formats.inputs.summary import InputSummary, hash_changed, summarize
 from zrun.restart.inputs import callers
-from zrun.restart.inputs.comparison import InputChanges, find_changes
 from zrun.restart.inputs.launch_notes import LaunchNotes
 from zrun.restart.inputs.readings import Reading
 from zrun.restart.inputs.recorder import InputRecorder, ProcessOrigin

@@ -12,10 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core.host.storage_thread import StorageThread
-from zrun.formats.inputs import record
+from zrun.formats.inputs import record, versions
 from zrun.formats.inputs.record import Entry
 from zrun.formats.inputs.summary import digest_of
-from zrun.restart.inputs import versions
 from zrun.restart.inputs.limits import MAX_SETTINGS_BYTES, FirstFiles
 from zrun.restart.inputs.readings import Reading, Readings
 from zrun.restart.inputs.selection import InputSelection, absolute

@@ -11,10 +11,9 @@ from functools import partial
 from pathlib import Path
 
 from zrun.core.storage import reads
-from zrun.formats.inputs import record
+from zrun.formats.inputs import record, versions
 from zrun.formats.inputs.record import Entry
-from zrun.restart.inputs import versions
-from zrun.restart.inputs.versions import InputVersion
+from zrun.formats.inputs.versions import InputVersion
 
 
 @dataclass(slots=True)
