@@ -37,7 +37,7 @@ _FACTS = {
     "quarantined": None,
     "skipped_on_request": None,
 }
-_PLAN = ("attempt", "resume", "fresh", "rollback_step", "committed", "quarantined", "after_fix", "has_outside_ranks")
+_PLAN = ("attempt", "resume", "fresh", "rollback_step", "committed", "quarantined", "has_outside_ranks")
 _AFTER_A_KILL = {"relaunched": True, "fenced": "Slurm"}
 _LONGER_THAN_ANY_WAIT_S = 3600
 
@@ -52,7 +52,12 @@ def record(release):
 
 
 def read(release):
-    return json.loads(lzma.decompress((release / FILE).read_bytes()))
+    return json.loads(lzma.decompress((release / FILE).read_bytes()), object_hook=_without_removed_fields)
+
+
+def _without_removed_fields(fields):
+    """Up to 0.11.0, a plan had `after_fix`, which silenced the list of edits."""
+    return {name: value for name, value in fields.items() if name != "after_fix"}
 
 
 @contextlib.contextmanager

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -13,8 +14,9 @@ from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import runs
 from zrun.launch.job_file import JobFile
-from zrun.launch.repeats import replaced_data
+from zrun.launch.repeats import changed_inputs
 from zrun.launch.same_command import Command
+from zrun.launch.start.continued import list_lasting_changes, note_allowed_code
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.migrations.input_records import read_inputs
@@ -103,8 +105,13 @@ def test_a_table_to_which_other_jobs_append_is_no_data(project):
 def test_a_file_that_the_command_has_just_written_is_no_change(project):
     project.launch()
     project.rewrite()
-    choice = replaced_data.RunChoice(project.folder, "")
-    assert replaced_data.check(choice, project.spec, must_resume=False, written=[project.data]) == choice
+    choice = changed_inputs.RunChoice(project.folder, "")
+    assert (
+        changed_inputs.check(
+            choice, project.spec, time.time(), is_asked=False, is_by_slurm=False, written=[project.data]
+        )
+        == choice
+    )
 
 
 def test_a_run_without_the_record_resumes_as_before(project):
@@ -114,17 +121,17 @@ def test_a_run_without_the_record_resumes_as_before(project):
     assert project.resumes_silently()
 
 
-@pytest.mark.parametrize("options", [{}, {"named": True}, {"kind": JobFile}], ids=["command", "name", "job file"])
+@pytest.mark.parametrize("options", [{}, {"kind": JobFile}], ids=["command", "job file"])
 @pytest.mark.parametrize("opens", [os.O_RDONLY, None], ids=["Python", "native code"])
 @pytest.mark.parametrize("content", [b"a" * (SIZE - 1) + b"b", b"a"], ids=["content", "size"])
 def test_replaced_data_needs_a_decision_once(project, options, opens, content):
     project.launch(opens=opens, **options)
     project.rewrite(content)
-    with pytest.raises(UsageError, match=r"data\.bin changed") as error:
+    with pytest.raises(UsageError, match=r"data\.bin was edited") as error:
         project.launch(**options)
     assert "--resume" in error.value.hint
     assert "--fresh" in error.value.hint
-    assert "new content" in project.launch(resume="", **options).warning
+    assert "data.bin was edited" in project.launch(resume="", **options).warning
     assert project.resumes_silently(**options)
 
 
@@ -141,14 +148,14 @@ def test_data_that_was_replaced_before_the_job_was_cancelled_counts_too(project)
 def test_a_requeue_only_warns(project, kind):
     project.launch(kind, slurm=SlurmJob("7", 0, ""))
     project.rewrite()
-    assert "data.bin changed" in project.launch(kind, slurm=SlurmJob("7", 1, "")).warning
+    assert "data.bin was edited" in project.launch(kind, slurm=SlurmJob("7", 1, "")).warning
 
 
 def test_a_replacement_container_only_warns(project, monkeypatch):
     project.launch()
     project.rewrite()
-    monkeypatch.setattr(replaced_data, "identify_container", lambda: "another")
-    assert "data.bin changed" in project.launch().warning
+    monkeypatch.setattr(changed_inputs, "identify_container", lambda: "another")
+    assert "data.bin was edited" in project.launch().warning
 
 
 def test_an_accepted_edit_of_a_settings_file_resumes(project):
@@ -156,3 +163,59 @@ def test_an_accepted_edit_of_a_settings_file_resumes(project):
     project.rewrite()
     project.spec = replace(project.spec, allow_changed=["code"])
     assert project.launch().folder is not None
+
+
+def test_a_name_asks_for_the_resume(project):
+    project.launch(named=True)
+    project.rewrite()
+    assert "data.bin was edited" in project.launch(named=True).warning
+
+
+def read_as_rank(project, name, content):
+    file = project.runs.parent / name
+    file.write_bytes(content)
+    os.utime(file, (1, 1))
+    origin = ProcessOrigin(str(project.folder.node("a")), 0, 1, 1, 0)
+    InputRecorder(origin, select_inputs(project.spec.run)).note_read(name)
+    return file
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "before", "after", "asks"),
+    [
+        (JobFile, "train.py", b"SIGN = -1", b"SIGN = 1", True),
+        (JobFile, "train.py", b"SIGN = 1", b"SIGN = 1  # up", False),
+        (Command, "train.py", b"SIGN = 1", b"SIGN = 1  # up", False),
+        (Command, "unnamed.npy", b"\0a", b"\0b", True),
+    ],
+)
+def test_a_job_file_with_other_code_or_a_command_with_other_data_asks(project, kind, name, before, after, asks):
+    project.launch(kind)
+    file = read_as_rank(project, name, before)
+    file.write_bytes(after)
+    os.utime(file, (2, 2))
+    if asks:
+        with pytest.raises(UsageError, match=f"{name} was edited"):
+            project.launch(kind)
+        assert project.launch(kind, resume="").folder is not None
+    else:
+        assert project.resumes_silently(kind=kind)
+
+
+def test_a_new_run_is_not_said_to_start_over_if_its_script_has_a_checkpoint(project):
+    project.launch()
+    read_as_rank(project, "train.py", b"SIGN = -1").write_text("SIGN = 1")
+    checkpoint = project.runs.parent / "last.pt"
+    checkpoint.touch()
+    Ledger(project.folder.node("a"), 1, 0).append("written", path=str(checkpoint), kind=Kind.STATE, setup=False)
+    choice = project.launch()
+    assert choice.folder is None
+    assert "train.py was edited; starting a new run" in choice.message
+
+
+@pytest.mark.parametrize("at_launch", [[], ["code"]])
+def test_allowed_code_lasts_only_if_the_run_was_launched_with_it(project, at_launch):
+    project.spec = replace(project.spec, allow_changed=at_launch)
+    project.launch()
+    note_allowed_code(project.folder, {"allow_changed": ["code", "data"]})
+    assert list_lasting_changes(project.folder, ["code", "data"]) == [*at_launch, "data"]

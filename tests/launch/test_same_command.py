@@ -256,4 +256,4 @@ def test_only_a_requeue_is_marked_as_one(launch, tmp_path):
     for options, is_requeue in (({"slurm": SlurmJob("7", 1), "resume": ""}, True), ({"resume": ""}, False)):
         command = Command(tmp_path, SPEC, **options)
         continue_run(SPEC, command, first, command.choose(), "")
-        assert first.requeue_marker.exists() == is_requeue
+        assert first.accepted_edits_marker.exists() != is_requeue

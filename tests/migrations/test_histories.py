@@ -62,8 +62,6 @@ def test_a_final_verdict_holds_under_other_rules(release, rules, monkeypatch):
                 machine, _ = replay(job, entries, then["verdict"])
             now = select_facts(histories.describe_ending(machine, entries[-1].at))
             facts = select_facts(then)
-            for plan in filter(None, [now["plan"], facts["plan"]]):
-                del plan["after_fix"]  # nothing stored says how the job had ended before an earlier resume
             assert now == facts, job
 
 

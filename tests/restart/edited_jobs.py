@@ -17,6 +17,7 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage import reads
 from zrun.restart.inputs import hooks
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.verify import results
 from zrun.watch.rank.context import RankContext
 
@@ -45,7 +46,7 @@ class Job:
         rank.warn = self.warnings.append
         rank.report_risk = partial(self._report_risk, rank.report_risk)
         hooks.steps.rank = rank
-        edits = hooks.edits_of(rank)
+        edits = edits_of(rank)
         edits.check()
         edits.begin(["train.py", *arguments])
         return edits
@@ -80,7 +81,7 @@ def job(tmp_path, monkeypatch, install):
     monkeypatch.setattr(reads, "PAUSE_S", 0)
     monkeypatch.setattr(hooks.steps, "rank", None)
     monkeypatch.setattr(hooks.steps, "optimizers", 0)
-    monkeypatch.setattr(hooks, "_edited", [])
+    monkeypatch.setattr("zrun.restart.inputs.edits._edited", [])
     make("train.py", "model.py", "settings.yaml")
     install(RankContext(0, 1, 1, RankSettings()), "edited-files")
     yield Job(tmp_path, monkeypatch)

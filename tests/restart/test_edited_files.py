@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import shutil
 import tarfile
+import time
 import zipfile
 from pathlib import Path
 
@@ -16,10 +17,10 @@ from tests.worker.hooked import install
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.hooks import audit_events
 from zrun.core.run_dir import RunFolder
-from zrun.formats.inputs import record, versions
-from zrun.restart.inputs import hooks, recorder
-from zrun.restart.resume.call_matching import Call, TrainingRecord
-from zrun.restart.resume.run_check import RunCheck
+from zrun.formats.inputs import contents, meaning, record
+from zrun.formats.inputs.comparison import InputChanges
+from zrun.formats.inputs.versions import digest_of
+from zrun.restart.inputs import hooks
 
 __all__ = ["install", "job"]
 
@@ -316,65 +317,142 @@ def test_an_entry_that_could_not_be_written_follows_with_the_next(job, monkeypat
     job.stops("model.py was edited")
 
 
-def test_a_module_is_parsed_once_for_each_node_and_quietly(job, monkeypatch, recwarn):
-    assert versions.describe("a.py", b'"\\d"').tree
+def test_a_module_is_parsed_only_if_its_bytes_differ_and_quietly(job, monkeypatch, recwarn):
+    assert meaning.digest_meaning("a.py", b'"\\d"')
     assert not recwarn.list
+    monkeypatch.setattr(meaning, "digest_meaning", pytest.fail)
     job.start()
-    monkeypatch.setattr(versions, "_digest_tree", pytest.fail)
-    job.start()
+    use("model.py")
     job.restarts()
 
 
-def begin_training(job, folder, attempt=2, before="out/fold0", **settings):
-    """Go on in `folder` with a training that attempt 1 has begun."""
-    job.start(attempt, requested=attempt, **settings)
-    interrupted = TrainingRecord("id", Call(before, "train.py:9", ""), attempt=1)
-    RunCheck(hooks.steps.rank).compare_with(Call(folder, "train.py:9", ""), interrupted)
-
-
 @pytest.mark.parametrize(
-    ("before", "now"),
-    [("out/0", "out/1"), ("out/fold0", "out/fold1"), ("lr0.001", "lr1e-05"), ("small", "large2"), ("a-test", "a")],
-)
-def test_a_requeue_stops_if_an_edit_has_renamed_the_output_folder(job, before, now):
-    job.start()
-    job.edit("train.py", "SIZE = 'large'")
-    RunFolder(job.root / "run").requeue_marker.touch()
-    for attempt in (2, 3):  # the next requeue finds no new edit
-        with pytest.raises(ResumeRiskError, match=f"changed before the requeue, and the output folder was {before}"):
-            begin_training(job, now, attempt, before)
-
-
-@pytest.mark.parametrize(
-    ("text", "folder", "is_requeue", "allowed"),
+    ("name", "before", "after", "is_edit"),
     [
-        ("RATE = 2", "out/fold0", True, []),
-        ("RATE = 2", "out/wild-sun-4f9c", True, []),
-        ("RATE = 1  # a comment", "out/fold1", True, []),
-        ("RATE = 2", "out/fold1", False, []),
-        ("RATE = 2", "out/fold1", True, ["code"]),
+        ("a.yaml", "lr: 0.1\nname: a\n", "# next\n{name: 'a', lr: 0.10}\n", False),
+        ("a.yaml", "net: !include a.yaml\n", "net: !include a.yaml  # small\n", False),
+        ("a.yaml", "net: !include a.yaml\n", "net: !include b.yaml\n", True),
+        ("a.yaml", "lr: 1\n", "lr: '1'\n", True),
+        ("a.yaml", "lr: 1\n", "lr: [1\n", True),
+        ("a.json", '{"a": 1, "b": [2]}', '{\n  "b": [2],\n  "a": 1\n}\n', False),
+        ("a.json", '{"a": 1}', '{"a": true}', True),
+        ("a.toml", "lr = 0.1\n", "lr = 1e-1  # high\n", False),
+        ("a.toml", "lr = 0.1\n", "lr = 0.2\n", True),
     ],
-    ids=["same-folder", "drawn-name", "counted-name", "resume", "allowed"],
 )
-def test_any_other_requeue_or_resume_goes_on(job, text, folder, is_requeue, allowed):
+def test_only_a_change_of_meaning_counts(job, name, before, after, is_edit):
+    job.edit(name, before)
     job.start()
-    job.edit("train.py", text)
-    if is_requeue:
-        RunFolder(job.root / "run").requeue_marker.touch()
-    begin_training(job, folder, allow_changed=allowed)
-    assert not hooks.steps.rank.has_risk("edited-training")
+    use(name)
+    job.edit(name, after)
+    job.stops(f"{name} was edited") if is_edit else job.restarts()
 
 
-def test_a_data_set_is_not_examined_and_hides_no_settings(job, monkeypatch):
-    samples = [f"data/{number}.txt" for number in range(100)]
-    make(*samples)
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.py", 'API_KEY: str = "swordfish"'),
+        ("a.py", 'ENV = {}; ENV["WANDB_API_KEY"] = "swordfish"'),
+        ("a.py", 'URL = "https://me:swordfish@host/a"'),
+        ("a.py", f"# hf_{'a' * 34}"),
+        ("a.yaml", "wandb:\n  api_key: swordfish"),
+        ("a.json", '{"client_secret": "swordfish"}'),
+        ("credentials.json", '["swordfish"]'),
+        ("login.txt", "swordfish"),
+    ],
+)
+def test_a_file_with_a_credential_is_not_kept(job, name, text):
+    job.edit(name, text)
     job.start()
-    for name in samples[:64]:
+    use(name)
+    kept = contents.KeptContents(job.root / "run")
+    assert kept.find("node-a", digest_of(Path("train.py").read_bytes()))
+    assert kept.find("node-a", digest_of(text.encode())) is None
+    assert (job.root / "run/node-a" / contents.NAME).stat().st_mode & 0o077 == 0
+    if name.endswith((".py", ".json")):
+        job.edit(name, f"{text}\n\n")
+        job.restarts()
+
+
+def test_the_modules_of_a_large_project_are_recorded_in_batches(job):
+    names = [f"module{number}.py" for number in range(150)]
+    make(*names)
+    job.start()
+    for name in names:
         use(name)
-    with monkeypatch.context() as patch:
-        patch.setattr(recorder, "os", None)
-        for name in samples[64:]:
-            use(name)
-    use("settings.yaml")
-    job.edit("settings.yaml")
-    job.stops("settings.yaml was edited")
+    hooks.current_listener().recorder._writer.finish()
+    job.edit(names[-1])
+    job.stops(f"{names[-1]} was edited")
+
+
+def test_a_list_is_complete_up_to_a_screenful():
+    few = InputChanges([f"/project/{number}.py" for number in range(20)], ["/project/gone.py"])
+    assert all(file in few.describe("job") for file in few.files)
+    assert "describe" not in few.describe("job")
+    many = InputChanges([f"/project/{number}.py" for number in range(500)])
+    assert "more were edited (`zrun describe job` shows all)" in many.describe("job")
+
+
+def requeue(job, attempt, **options):
+    return job.start(attempt, **{"requested": attempt, "is_launch_unasked": True, **options})
+
+
+def test_a_requeue_stops_only_when_zrun_would_resume_and_until_the_edit_is_undone(job):
+    job.start()
+    job.edit("train.py")
+    for attempt, requested in ((2, 2), (3, 2), (4, 4)):  # a fault in the set-up, and then another requeue
+        edits = requeue(job, attempt, requested=requested)
+        with pytest.raises(ResumeRiskError, match=r"train\.py was edited since the job last trained"):
+            edits.check_before_resume()
+    make("train.py")
+    requeue(job, 5).check_before_resume()
+
+
+def test_a_script_that_resumes_by_itself_takes_the_edit_for_good(job):
+    job.start()
+    job.edit("train.py")
+    requeue(job, 2)
+    assert "train.py was edited" in job.reported_edits[0]
+    hooks.steps.rank.update_count = 1
+    for poller in hooks.steps.rank.pollers:
+        poller(True)
+    job.start(3, requested=2).check_before_resume()
+    requeue(job, 4).check_before_resume()
+
+
+@pytest.mark.parametrize("how", ["resume", "name", "allowed"])
+def test_any_other_start_takes_the_edit(job, how):
+    job.start()
+    job.edit("train.py")
+    if how == "name":
+        RunFolder(job.root / "run").accepted_edits_marker.touch()
+    options = {"is_launch_unasked": how != "resume", "allow_changed": ["code"] if how == "allowed" else []}
+    requeue(job, 2, **options).check_before_resume()
+
+
+def begin_batch_script(job, line):
+    job.outside()
+    (job.root / "run").mkdir(exist_ok=True)
+    launch = record.outside_attempts(record.LAUNCHED, launch=1, samples={}, container="", began_at=time.time())
+    in_shell(line)
+    record.append(job.root / "run", [launch])
+
+
+def test_what_the_batch_script_has_just_written_is_no_edit(job):
+    for attempt in (1, 2):
+        begin_batch_script(job, f"echo node{attempt} | tee hostfile > named.txt")
+        job.start(attempt, "named.txt", requested=attempt, is_launch_unasked=True).check_before_resume()
+        use("hostfile")
+        use("named.txt")
+    job.edit("hostfile")  # by another job's script
+    job.restarts(3, requested=2)
+
+
+def test_a_score_that_a_command_has_written_for_the_set_up_is_no_input(job):
+    make("scores.json")
+    for attempt, requested in ((1, 1), (2, 1), (3, 3), (4, 3)):
+        job.restarts(attempt, requested=requested) if attempt > 1 else job.start()
+        if attempt == 1:
+            in_shell("echo 0 > scores.json")
+        use("scores.json")
+        in_shell(f"echo {attempt} > scores.json")

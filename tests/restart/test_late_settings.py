@@ -51,7 +51,21 @@ def test_settings_that_each_save_reads_again_remain_an_input(job, begin_training
     job.stops("settings.yaml was edited")
 
 
-def test_so_do_those_that_each_fold_reads_again(job, begin_training):
+def test_a_polled_file_is_no_input_even_if_the_set_up_has_read_it(job, begin_training):
+    def poll(step):
+        if step == 3:
+            in_shell("echo 'RATE = 2' > settings.yaml")
+        use("settings.yaml")
+
+    job.start()
+    use("settings.yaml")
+    begin_training()
+    train(job, 5, poll)
+    job.edit("settings.yaml", "RATE = 3")
+    job.restarts()
+
+
+def test_settings_that_each_fold_reads_again_remain_an_input(job, begin_training):
     begin_training()
     job.start()
     for _ in range(3):
@@ -83,10 +97,11 @@ def test_a_data_set_is_not_examined_and_hides_no_later_stage(job, monkeypatch, b
             if number % batch_size == 0:
                 job.steps.append(number)
             if len(job.steps) == 10:
-                patch.setattr(recorder.InputRecorder, "note_doubtful_read", pytest.fail)
+                patch.setattr(recorder.InputRecorder, "note_unnamed_read", pytest.fail)
     train(job, 2, lambda step: use(stages[step]))
+    job.outside()
     for name in samples:
-        job.edit(name)
+        Path(name).unlink()
     job.restarts()
     job.edit(stages[1])
     job.stops("stage-2.json was edited", 3)

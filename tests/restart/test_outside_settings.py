@@ -87,14 +87,15 @@ def test_nor_is_the_output_of_a_helper(job):
     job.restarts()
 
 
-def test_nor_is_a_data_set_which_also_hides_no_settings(job):
+def test_a_data_set_hides_no_settings(job):
     samples = [f"../data/{number}/sample.yaml" for number in range(70)]
     make(*samples)
     job.start()
     for name in samples:
         use(name)
     use("settings.yaml")
-    job.edit(samples[0])
+    job.outside()
+    Path(samples[0]).unlink()
     job.restarts()
     job.edit("settings.yaml")
     job.stops("settings.yaml was edited", 3)

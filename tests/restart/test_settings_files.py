@@ -19,6 +19,7 @@ from zrun.launch.launch_output import describe_results
 from zrun.launch.runs import edited_sources
 from zrun.migrations.input_records import read_inputs
 from zrun.restart.inputs import hooks
+from zrun.restart.inputs.edits import was_edited
 from zrun.watch.rank.context import RankContext
 
 __all__ = ["install", "job"]
@@ -82,7 +83,7 @@ def test_a_data_set_does_not_hide_the_settings_that_are_read_after_it(job):
     job.start()
     for name in names:
         use(name)
-    assert list(read_inputs(folder_of(job)).sources) == absolute("train.py", *names[:64], "settings.yaml")
+    assert list(read_inputs(folder_of(job)).sources) == absolute("train.py", "settings.yaml")
 
 
 def test_a_new_log_that_the_script_also_reads_is_a_result(job):
@@ -110,7 +111,7 @@ def test_a_stalled_run_directory_does_not_block_the_script(job, monkeypatch):
     assert read_inputs(folder_of(job)).results == set()
 
     answers.set()
-    recorder._storage.finish()
+    recorder._writer.finish()
     assert read_inputs(folder_of(job)).results == set(absolute("first.txt", "second.txt"))
     assert list(read_inputs(folder_of(job)).sources) == absolute("train.py", "settings.yaml")
 
@@ -144,7 +145,7 @@ def test_an_edit_that_an_attempt_has_taken_is_none_for_the_next_launch(job):
     job.edit("model.py")
     assert edited_sources(folder_of(job)) == absolute("model.py")
     job.start(2, requested=2)  # it ends before the import
-    assert hooks.was_edited()
+    assert was_edited()
     assert edited_sources(folder_of(job)) == []
     job.edit("model.py", "RATE = 3\n")
     assert edited_sources(folder_of(job)) == absolute("model.py")

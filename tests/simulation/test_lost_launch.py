@@ -243,16 +243,6 @@ def test_a_coordinator_that_restarts_alone_still_has_the_snapshot_written(nodes)
     assert coordinator.job.newest_checkpoint.step == coordinator.world.training[1].step
 
 
-def test_the_next_command_expects_a_fix_if_the_job_was_saving_before_it_failed():
-    coordinator = launch(0, 1, "no restarts")
-    crash_with_a_snapshot(coordinator)
-    reach(coordinator, Stage.PERSISTING)
-    lose_everything(coordinator)
-    launch_again(coordinator, "same nodes")
-    reach(coordinator, Stage.RUNNING)
-    assert coordinator.agents["a"].plan.after_fix
-
-
 def test_a_bug_that_is_still_there_fails_the_next_command():
     coordinator = launch(0, 1, "no restarts")
     crash(coordinator)

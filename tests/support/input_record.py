@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from zrun.formats.inputs import record
-from zrun.formats.inputs.summary import digest_of
+from zrun.formats.inputs.versions import digest_of
 from zrun.migrations.input_records import read_inputs
 
 

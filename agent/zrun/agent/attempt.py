@@ -24,6 +24,7 @@ from zrun.agent.monitor import flight_recorder
 from zrun.agent.monitor import stacks as monitor_stacks
 from zrun.agent.monitor.cleanup_work import CleanupWork
 from zrun.agent.monitor.communicator_errors import CommunicatorErrors
+from zrun.agent.monitor.edits import EditMonitor
 from zrun.agent.monitor.growth import GrowthMonitor
 from zrun.agent.monitor.heartbeats import HeartbeatMonitor
 from zrun.agent.monitor.log_steps import LogSteps
@@ -40,6 +41,7 @@ from zrun.core.strings.redact import Redactor
 from zrun.decisions.stop_step import StopProposal
 from zrun.formats.logs.spools import spool_path
 from zrun.spec.job import JobSpec
+from zrun.wire.findings import Finding
 
 CHILD_KILLED: Final = re.compile(r"killed by signal: Killed|died with <Signals.SIGKILL|exit status (137|-9)")
 """How DataLoader and subprocess report a child killed by SIGKILL."""
@@ -97,6 +99,7 @@ class Attempt:
         self.growth_monitor = GrowthMonitor(paths.node, spec.max_duration_s, warn)
         self._tracer_notices = TracerNotices(warn)
         """Looks for leaks of memory, open files and /dev/shm."""
+        self.edit_monitor: EditMonitor | None = None
         self.stack_sampler = StackSampler(spec, lambda: self.reported_heartbeats, self.prepare_dump_targets)
         self.profiles = Profiles(paths.spool_dir, self._request_profile)
         """Serves the requests of `zrun profile`."""
@@ -131,11 +134,17 @@ class Attempt:
             pass  # the socket is drained
         self._on_wake()
 
+    @property
+    def findings(self) -> list[Finding]:
+        return [*self.growth_monitor.findings, *(self.edit_monitor.findings if self.edit_monitor else ())]
+
     def close(self) -> None:
         self.stack_sampler.close()
         asyncio.get_running_loop().remove_reader(self._wake)
         self._wake.close()
         self.growth_monitor.close()
+        if self.edit_monitor is not None:
+            self.edit_monitor.close()
         self.heartbeats.close()
         self.keep_groups([])
         self.logs.close()

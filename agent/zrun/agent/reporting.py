@@ -150,7 +150,7 @@ def build_job_report(
         persisted=state.persist_result,
         disposable=record.disposable_steps,
         usage=attempt.growth_monitor.usage if attempt is not None else None,
-        findings=list(attempt.growth_monitor.findings) if attempt is not None else [],
+        findings=attempt.findings if attempt is not None else [],
     )
 
 

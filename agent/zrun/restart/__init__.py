@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 def install(rank: "RankContext") -> None:
     """Take part in the script's start and end. The hook table installs the rest."""
-    from zrun.restart.inputs.hooks import edits_of
+    from zrun.restart.inputs.edits import edits_of
     from zrun.restart.script_saves import hooks, restart_args, room
     from zrun.watch.process.import_hooks import when_imported
     from zrun.watch.script_hooks import script_hooks_of

@@ -30,8 +30,11 @@ FINAL_FLUSH_S: Final = 20.0
 """Time for the final messages when no other coordinator will follow."""
 HANDOVER_FLUSH_S: Final = 1.0
 """Time for the pending messages at an exit, when the next coordinator can send the rest."""
-_INCLUDED_IN: Final = {"bad_loss": "failed"}
-"""A URL that asks for "failed" gets "bad_loss" too: a diverged job is as lost, but never reaches that state."""
+_INCLUDED_IN: Final = {"bad_loss": "failed", "edited": "failed"}
+"""A URL that asks for "failed" gets "bad_loss" too: a diverged job is as lost, but never reaches that state.
+
+It also gets "edited", after which the next fault fails the job.
+"""
 
 Deliver = Callable[[str, dict[str, Any]], Awaitable[DeliveryResult]]
 

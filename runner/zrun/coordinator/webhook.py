@@ -26,6 +26,7 @@ _COLOURS: Final = {
     "hang": "warning",
     "slow": "warning",
     "growth": "warning",
+    "edited": "warning",
     "succeeded": "good",
 }
 

@@ -68,9 +68,14 @@ class RunFolder:
         return self.root / "continued-unasked"
 
     @property
-    def requeue_marker(self) -> Path:
-        """Exists if the run's latest launch is a requeue, or a replacement container without `--resume`."""
-        return self.root / "requeued"
+    def accepted_edits_marker(self) -> Path:
+        """Exists if the run's latest launch has settled any edits, and is no requeue or replacement container."""
+        return self.root / "edits-accepted"
+
+    @property
+    def code_allowed_once_marker(self) -> Path:
+        """Exists if a command that has resumed the run has added `--allow-changed code`, which must not last."""
+        return self.root / "code-allowed-once"
 
     @property
     def resume_audit_dir(self) -> Path:

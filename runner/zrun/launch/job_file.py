@@ -14,6 +14,7 @@ With `--on slurm`, the launch happens at least twice: first as the *submission*,
 and then in each allocation.
 """
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -36,7 +37,7 @@ from zrun.launch.choice.records import LaunchRequest, Relation, RunChoice, is_un
 from zrun.launch.job_changes import list_changes
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.past_runs import StoredRun
-from zrun.launch.repeats import replaced_data
+from zrun.launch.repeats import changed_inputs
 from zrun.launch.repeats.additions import AdditionChanges
 from zrun.launch.repeats.used_files import UsedFiles
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -78,11 +79,12 @@ class JobFile:
     def choose(self) -> RunChoice:
         """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if that run is live.
 
-        It also does if the run's data has been replaced, and the user must decide whether to continue.
+        It also does if the run's inputs have changed, and the user must decide whether to continue.
         """
         choice = self._choose()
-        is_by_slurm = choice.is_submitted or (self.slurm is not None and self.slurm.requeue_count > 0)
-        return replaced_data.check(choice, self.spec, must_resume=self.resume is not None or is_by_slurm)
+        is_asked = self.resume is not None or choice.is_submitted  # the submission has asked the user
+        is_by_slurm = self.slurm is not None and self.slurm.requeue_count > 0
+        return changed_inputs.check(choice, self.spec, time.time(), is_asked=is_asked, is_by_slurm=is_by_slurm)
 
     def _choose(self) -> RunChoice:
         # Inside a Slurm job that zrun has submitted, the submission has chosen the run already.
@@ -122,7 +124,7 @@ class JobFile:
         # An allocation leaves the submission's record alone, because the next submission is compared with that.
         if not is_submitted:
             self.additions.write(folder)
-        replaced_data.record(folder, self.spec)
+        changed_inputs.record(folder, self.spec, time.time())
         if self.source is not None:
             slurm_runs.keep_job_file(folder, *self.source)
         if is_new and not self.fresh and not self.spec.observe:

@@ -16,7 +16,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL, JobState
 from zrun.launch import holders, runs, skim
 from zrun.launch.choice.records import Match, Relation
-from zrun.launch.repeats.saved_work import find_saved_work
+from zrun.launch.repeats.saved_work import find_saved_work, has_script_saved
 from zrun.launch.supervisor.slurm_job import SlurmJob
 
 
@@ -72,6 +72,10 @@ class StoredRun:
     def lists_checkpoints(self) -> bool:
         """Whether the run's final report names any checkpoint."""
         return bool(read_verdict(self.folder)["checkpoints"])
+
+    @property
+    def has_script_saved(self) -> bool:
+        return has_script_saved(self.folder)
 
     @property
     def once_key(self) -> str:

@@ -20,6 +20,8 @@ from zrun.core.host.procfs import read_or_empty
 from zrun.core.ids import new_job_id
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
+from zrun.formats.inputs import record, versions
+from zrun.formats.inputs.contents import KeptContents
 from zrun.formats.inputs.summary import hash_changed
 from zrun.launch import moved_runs, skim
 from zrun.launch.supervisor import slurm_job
@@ -166,9 +168,19 @@ def check_secrets(names: list[str]) -> None:
 
 def edited_sources(folder: RunFolder) -> list[str]:
     """List the modules and settings files that differ from those that the run has read."""
-    digests = moved_runs.translate(folder, read_inputs(folder).unwritten_sources)
+    inputs = read_inputs(folder)
+    digests = moved_runs.translate(folder, inputs.unwritten_sources)
     # A missing file was temporary, or the script will fail without it.
-    return [file for file, digest in hash_changed(digests).items() if digest is not None]
+    changed = [file for file, digest in hash_changed(digests).items() if digest is not None]
+    readings = {entry["digest"]: entry for entry in inputs.entries if entry["event"] == record.READ}
+    kept = KeptContents(folder.root)
+
+    def has_other_meaning(file: str) -> bool:
+        with suppress(KeyError, OSError):  # the record of an earlier release may have only the digest
+            return versions.is_edited(file, versions.InputVersion.of(readings[digests[file]]), kept)
+        return True
+
+    return list(filter(has_other_meaning, changed))
 
 
 def mentioned_variables(folder: RunFolder, names: Collection[str]) -> set[str]:

@@ -42,7 +42,7 @@ from zrun.launch.choice.records import MOST_NAMED, NEW_RUN, LaunchRequest, Match
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.job_changes import list_changes
 from zrun.launch.past_runs import StoredRun
-from zrun.launch.repeats import replaced_data
+from zrun.launch.repeats import changed_inputs
 from zrun.launch.repeats.deleted_outputs import find_deleted_outputs
 from zrun.launch.repeats.liveness import has_processes
 from zrun.launch.start import adoption
@@ -94,12 +94,15 @@ class Command:
     def choose(self) -> RunChoice:
         """Return the run to use. Raises UsageError if `--resume` cannot be honoured, or if the named run is live.
 
-        It also does if the run's data has been replaced, and the user must decide whether to continue.
+        It also does if the run's inputs have changed, and the user must decide whether to continue.
         """
-        is_requeue = self.slurm is not None and self.slurm.requeue_count > 0
-        written = self.invocation.written_files(Path(self.spec.workdir))
-        return replaced_data.check(
-            self._choose(), self.spec, must_resume=self.resume is not None or is_requeue, written=written
+        return changed_inputs.check(
+            self._choose(),
+            self.spec,
+            self.invocation.began,
+            is_asked=self.resume is not None or self.named,
+            is_by_slurm=self.slurm is not None and self.slurm.requeue_count > 0,
+            written=self.invocation.written_files(Path(self.spec.workdir)),
         )
 
     def _choose(self) -> RunChoice:
@@ -162,7 +165,7 @@ class Command:
         mark_twins(twins)
         record = CommandRecord.of(folder, self.invocation.identity, has_twin=bool(twins))
         record.write(folder.root)
-        replaced_data.record(folder, self.spec)
+        changed_inputs.record(folder, self.spec, self.invocation.began)
 
         # A copy beside the checkpoints outlives the run directory.
         if (directory := self._checkpoint_dir(folder.job)) is not None:
@@ -271,11 +274,7 @@ class Command:
         request = self._request()
         if not self.resume and adoption.has_checkpoints(Path(self.spec.checkpoint.dir), run.job, self.spec.name):
             choice = choose_run(replace(request, resume=run.job), earlier)
-            choice = replace(choice, is_requeue=self.resume is None)
-            if (edited := run.edited_files) and not choice.warning:
-                edits = format_list(edited, MOST_NAMED)
-                return replace(choice, warning=f"{run.job} continues despite edits of {edits}; --fresh starts over")
-            return choice
+            return replace(choice, is_requeue=self.resume is None and not self.named)
 
         # The volume is evidently mounted, so whoever has emptied the folder means to start over.
         verdict = read_verdict(run.folder)

@@ -9,6 +9,7 @@
 The ranks know only today's format, so the launch that continues such a run adds the converted entries to its record.
 """
 
+import functools
 import json
 import os
 import zlib
@@ -20,6 +21,7 @@ from zrun.core.host.private_files import read_plain
 from zrun.core.host.procfs import list_or_empty, read_or_empty
 from zrun.core.release import without_stamp
 from zrun.core.run_dir import RunFolder
+from zrun.core.storage import reads
 from zrun.formats.inputs import record
 from zrun.formats.inputs.record import Entry
 from zrun.formats.inputs.summary import InputSummary, summarize
@@ -29,8 +31,21 @@ def read_inputs(folder: RunFolder) -> InputSummary:
     """Return what the run has read and written. What is missing or damaged is left out."""
     entries = []
     with suppress(OSError):
-        entries = record.read_all(folder.root)
+        entries = _read_record(folder.root, tuple(map(_identify, record.list_folders(folder.root))))
     return summarize([*_convert(folder, entries), *entries])
+
+
+@functools.lru_cache(maxsize=4)
+def _read_record(run_dir: Path, _state: tuple[object, ...]) -> list[Entry]:
+    """A launch asks about one run several times. The `_state` of the files is a part of the cache's key."""
+    return record.read_all(run_dir, for_launch=True)
+
+
+def _identify(folder: Path) -> object:
+    with suppress(*reads.ABSENT):
+        status = (folder / record.NAME).stat()
+        return status.st_ino, status.st_size, status.st_mtime_ns
+    return None
 
 
 def store_converted(folder: RunFolder) -> None:

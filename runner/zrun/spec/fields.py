@@ -468,7 +468,18 @@ PREEMPT: Final = Block(
     ),
 )
 
-_EVENTS: Final = ("hang", "failed", "bad_loss", "slow", "growth", "restarted", "succeeded", "stopped", "preempted")
+_EVENTS: Final = (
+    "hang",
+    "failed",
+    "bad_loss",
+    "slow",
+    "growth",
+    "edited",
+    "restarted",
+    "succeeded",
+    "stopped",
+    "preempted",
+)
 NOTIFY: Final = Block(
     job.Notify,
     (
@@ -477,7 +488,8 @@ NOTIFY: Final = Block(
             ListOf(choice(*_EVENTS), f"a list of {', '.join(_EVENTS)}"),
             "The events to report, once each. `hang` is a hang that is confirmed, or has been suspected for 30 s. "
             "`bad_loss` is a loss that is not finite, and `failed` includes that event. `slow` is a wait for data, a "
-            "straggler or a slowdown. `growth` is a leak that will end the job.",
+            "straggler or a slowdown. `growth` is a leak that will end the job. `edited` is an edit that would "
+            "stop a restart, and `failed` includes that event too.",
         ),
         Field(
             "url_secret",

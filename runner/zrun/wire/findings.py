@@ -12,7 +12,7 @@ class Finding(msgspec.Struct, frozen=True):
     """One line for the user, with the figures behind it. Journals store it."""
 
     topic: str
-    """`slow` or `growth`: the label of its line, and its category in `notify.on`."""
+    """`slow`, `growth` or `edited`: the label of its line, and its category in `notify.on`."""
     code: str
     """A stable kebab-case identifier."""
     text: str

@@ -90,8 +90,6 @@ class LaunchPlan(msgspec.Struct, frozen=True):
     """An earlier attempt ran out of host memory, so zrun holds no extra memory for this one."""
     save_at: int | None = None
     """Save after this step, because an earlier attempt raised an exception before it completed the next step."""
-    after_fix: bool = False
-    """The user has resumed the job after it failed, so edits to its code are expected."""
     has_outside_ranks: bool = False
     """An earlier attempt's process group had ranks that belong to no node of this job."""
     requested_attempt: int = 0

@@ -67,6 +67,21 @@ def read_changes(folder: RunFolder) -> list[Versions]:
     return changes
 
 
+def read_previous(folder: RunFolder, attempt: int) -> Versions | None:
+    """Return the record of the latest attempt before this one that has any."""
+    paths = (
+        path for number in range(attempt - 1, 0, -1) for path in folder.root.glob(f"node-*/attempt-{number}/{_FILE}")
+    )
+    return next(filter(None, map(_read, paths)), None)
+
+
+def list_changed_packages(before: Versions, now: Versions) -> list[str]:
+    if before.packages is None or now.packages is None:
+        return []
+    names = sorted({name for name, _ in before.packages.items() ^ now.packages.items()})
+    return [f"{name} {now.packages.get(name, 'removed')} (was {before.packages.get(name, 'absent')})" for name in names]
+
+
 def _read(path: Path) -> Versions | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=Versions)

@@ -153,13 +153,6 @@ def test_a_new_launch_trains_instead_of_completing_the_end():
     assert (play.job.stage, play.job.attempt, play.job.gone_by) == (Stage.STARTING, 2, None)
 
 
-def test_an_edit_is_expected_in_the_first_attempt_after_a_failure_only():
-    play = failing(snapshot=None).given(asks("resume"), heard("a", "idle", 1))
-    assert play.job.nodes["a"].order.run.after_fix
-    goes_on(play, 2).given(asks("stop"), heard("a", "idle", 2), asks("resume"), heard("a", "idle", 2))
-    assert not play.job.nodes["a"].order.run.after_fix
-
-
 def test_another_node_writes_if_the_first_is_lost():
     play = running(spec_of(2, restart=NO_RESTARTS), "ab")
     play.given(silent("a"), After(30), heard("b", "idle", 1, snapshot=HELD))

@@ -27,7 +27,7 @@ def test_the_record_names_what_was_read_and_written(tmp_path):
     for name, text in zip(names, ("a: 1\n", "a: 2\n", "a: 2\n"), strict=False):
         (tmp_path / name).write_text(text)
 
-    assert find_changes(record.read_all(tmp_path), 1, "node-a", 0) == InputChanges(
+    assert find_changes(tmp_path, record.read_all(tmp_path), 1, node="node-a", place=0) == InputChanges(
         [edited], [deleted], written={written}
     )
 
@@ -51,4 +51,4 @@ def test_the_record_has_what_was_written_back(tmp_path):
     for name, text in (("same.yaml", "a: 2\n"), ("edited.yaml", "a: 3\n"), ("unfinished.yaml", "a:")):
         (tmp_path / name).write_text(text)
 
-    assert find_changes(record.read_all(tmp_path), 1, "node-a", 0) == InputChanges([edited])
+    assert find_changes(tmp_path, record.read_all(tmp_path), 1, node="node-a", place=0) == InputChanges([edited])

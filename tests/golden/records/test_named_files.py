@@ -1,16 +1,18 @@
 """The records of the files that a command names, spelled out as release 0.11.0 writes them."""
 
+import time
+
 import pytest
 
 from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
 from zrun.launch.choice.records import RunChoice
-from zrun.launch.repeats import replaced_data
+from zrun.launch.repeats import changed_inputs
 from zrun.spec.job import JobSpec
 
 
 def test_a_named_file_has_its_sample_and_its_uses(tmp_path, monkeypatch):
-    monkeypatch.setattr(replaced_data, "identify_container", lambda: "")
+    monkeypatch.setattr(changed_inputs, "identify_container", lambda: "")
     run = RunFolder(tmp_path / "train-0fc64f")
     (records := run.root / "audit/named-files").mkdir(parents=True)
     run.verdict_file.write_text('{"state": "PREEMPTED", "script_checkpoint": {"step": 1}}')
@@ -22,9 +24,9 @@ def test_a_named_file_has_its_sample_and_its_uses(tmp_path, monkeypatch):
     choice = RunChoice(run, "")
 
     (tmp_path / "data.bin").write_bytes(bytes(range(251)) * 10_000)
-    assert replaced_data.check(choice, spec, must_resume=False) == choice
+    assert changed_inputs.check(choice, spec, time.time(), is_asked=False, is_by_slurm=False) == choice
     (tmp_path / "data.bin").write_bytes(b"other")
     with pytest.raises(UsageError):
-        replaced_data.check(choice, spec, must_resume=False)
+        changed_inputs.check(choice, spec, time.time(), is_asked=False, is_by_slurm=False)
     (records / "b204f5d79020fbd1.written").write_text('{"release": "0.11.0"}')
-    assert replaced_data.check(choice, spec, must_resume=False) == choice
+    assert changed_inputs.check(choice, spec, time.time(), is_asked=False, is_by_slurm=False) == choice

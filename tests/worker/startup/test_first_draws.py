@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart.inputs.hooks import edits_of
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.script_saves import hooks as script_saves
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
@@ -39,7 +39,7 @@ def run(tmp_path, monkeypatch):
         rank.warn = pytest.fail
         torch.manual_seed(7)
         rank.part(SetUpSeeds).record("torch", 7)
-        edits_of(rank).list_since = lambda _: edited
+        edits_of(rank).has_edits_since = lambda _: edited
         resumption = SimpleNamespace(has_loaded_own=lambda: has_loaded, awaits_load=bool, has_resumed_unseen=False)
         handover = SimpleNamespace(is_shared=lambda _: True)
         tracker = SimpleNamespace(paused=nullcontext, resumption=resumption, handover=handover)

@@ -36,9 +36,11 @@ from zrun.agent.launch.ranks import RankLauncher
 from zrun.agent.launch.setup_environment import SetupEnvironment, build_script, take_changes
 from zrun.agent.logs.leftovers import drain_leftover_output
 from zrun.agent.logs.setup_output import log_setup_output
+from zrun.agent.monitor.edits import EditMonitor
 from zrun.agent.shim.client import ShimClient
 from zrun.agent.shim.messages import ProcessExit
 from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.diagnosis.risks import FILES_EDITED
 from zrun.core.env import select, without_zrun_variables
 from zrun.core.errors import LaunchError
 from zrun.core.shadows import find_shadows
@@ -282,6 +284,10 @@ class Launcher:
             redactor=lambda: job.redactor,
             storage=job.storage,
         )
+        stops_for_edits = FILES_EDITED in plan.fatal_at_restart and "code" not in job.spec.allow_changed
+        if plan.node_rank == 0 and stops_for_edits and "edited-files" not in job.spec.disable_hooks:
+            job.attempt.edit_monitor = EditMonitor(paths, plan.requested_attempt, job.warn)
+            job.attempt.edit_monitor.start()
 
     # --- between attempts
 

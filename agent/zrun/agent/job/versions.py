@@ -18,10 +18,12 @@ from zrun.agent.launch.torchrun import AttemptPaths
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.ipc.events import RankEvent
 from zrun.core.release import RELEASE
+from zrun.core.strings.formatting import format_list
 from zrun.wire import versions
 
 FINISH_S: Final = 1.0
 """How long the end of a very short job waits for its record."""
+_MOST_NAMED: Final = 20
 _OTHER_PROGRAM: Final = ["-m", "zrun.worker.exec_program"]
 """A rank with these arguments becomes a program such as a shell script, which may choose any interpreter."""
 
@@ -60,7 +62,12 @@ class VersionRecorder:
             # A stall of the packages' storage must not hold up the logs, which use the job's thread.
             with closing(StorageThread()) as thread:
                 packages = await asyncio.wrap_future(thread.start(partial(list_packages, started["search_path"])))
+                previous = await asyncio.wrap_future(
+                    thread.start(partial(versions.read_previous, paths.folder, paths.attempt))
+                )
             record = replace(record, python=started["python"], executable=started["executable"], packages=packages)
+            if previous is not None and (changed := versions.list_changed_packages(previous, record)):
+                self._job.warn(f"attempt {paths.attempt} has other packages: {format_list(changed, _MOST_NAMED)}")
         self._write(paths, record)
 
         spec = self._job.spec

@@ -29,8 +29,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         save_at=plan.save_at,
         save_initial=checkpoint.initial,
         resume=plan.resume,
-        # A user who resumes a failed job is expected to have edited its code.
-        allow_changed=[*spec.allow_changed, "code"] if plan.after_fix else list(spec.allow_changed),
+        allow_changed=list(spec.allow_changed),
         keep_last=keep.last,
         keep_explicit=keep.last_explicit,
         keep_every_steps=keep.every_steps,

@@ -14,7 +14,7 @@ from zrun.capture.script.nest import Nest
 from zrun.capture.variables.graph import Node
 from zrun.capture.variables.views.view import Kind
 from zrun.core.strings.formatting import format_list
-from zrun.restart.inputs.hooks import was_edited
+from zrun.restart.inputs.edits import was_edited
 from zrun.watch.rank.context import RankContext
 
 _SETTINGS_CLASSES: Final = ("Namespace", "Config", "Arguments", "Args", "Dataset")

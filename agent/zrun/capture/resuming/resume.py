@@ -18,6 +18,7 @@ from zrun.capture.saving.repeated_steps import LoopSteps
 from zrun.core.diagnosis.error_codes import NOT_RESTORABLE
 from zrun.core.errors import CheckpointError
 from zrun.formats.step_records import Part
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.verification import verifier_of
 from zrun.state.components.progress import Progress
@@ -64,6 +65,8 @@ class LoopResume:
         objection, needs_restart = ranks.broadcast_from_rank_zero(decision)
         if objection is None:
             self._has_checkpoint = ranks.on_any_rank(self._rank.rank == 0 and choice.has_own_checkpoint(self._tracker))
+            if not self._has_checkpoint:  # otherwise the script may resume by itself
+                edits_of(self._rank).check_before_resume()
             self.values = newest_values
             return True
 

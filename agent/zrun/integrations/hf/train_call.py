@@ -190,6 +190,7 @@ class TrainCall:
             None if self.loop is None else self.loop.managed,
             trainer.args.world_size,
             sealed=has_callback,  # with True, no checkpoint is returned, since the callback will choose one
+            resumes_by_itself=bool(self._requested),
             requested=self._list_requested,
         )
 

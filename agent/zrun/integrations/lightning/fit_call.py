@@ -153,7 +153,9 @@ def _choose(
 
     managed = None if fit.loop is None else fit.loop.managed
     # With `sealed`, only zrun's state can be chosen here, and ZrunCallback chooses among the checkpoints later.
-    source = choose_source(fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback)
+    source = choose_source(
+        fit.checkpoints, managed, trainer.world_size, sealed=fit.has_callback, resumes_by_itself=bool(checkpoint_path)
+    )
     if source.state is not None or source.is_of_job or fit.has_callback:
         fit.guards.restore_begins()
     else:

@@ -17,6 +17,7 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, ultralytics_calls
 from zrun.formats.script_saves.ultralytics_calls import Call, describe_call, replay_calls
 from zrun.integrations.ultralytics.decision import File, Progress, judge
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.script_saves import digest, hooks
 from zrun.restart.script_saves.handover import Option
 from zrun.restart.script_saves.tracker import Tracker
@@ -83,6 +84,8 @@ class _Trainings:
         if call is None:
             return original(trainer, overrides, *args, **kwargs)
 
+        if not trainer.args.resume:
+            edits_of(self._rank).check_before_resume()
         trainer.args.resume = str(call.last)
         result = original(trainer, {**overrides, "name": call.folder.name}, *args, **kwargs)
         # A repeated launch names a new folder, and the checkpoint names the old place of one that has been moved.

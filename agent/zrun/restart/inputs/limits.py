@@ -1,16 +1,21 @@
-"""Limits how many files are examined as settings, and how large they may be."""
+"""Limits the number and the size of the files that are examined."""
 
 import os
 from typing import Final
 
 MAX_SETTINGS_BYTES: Final = 1 << 20
+"""A larger file is data."""
+MAX_KEPT_BYTES: Final = 1 << 18
+"""Larger settings are compared by their bytes."""
+MOST_SAMPLED_FILES: Final = 128
+"""Of the large or binary files that no argument names, in one attempt."""
 _MOST_OF_ONE_SUFFIX: Final = 64
-"""A script that opens more is loading its data, or writing a series."""
+"""A script that writes more is writing a series."""
 _MOST_SUFFIXES: Final = 32
 
 
 class FirstFiles:
-    """Holds the first few files of each suffix, so that a data set does not crowd out the settings read after it."""
+    """Holds the first few files of each suffix, so that a series does not crowd out the files that follow it."""
 
     def __init__(self) -> None:
         self._by_suffix: dict[str, set[str]] = {}

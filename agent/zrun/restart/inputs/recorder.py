@@ -6,21 +6,25 @@ import stat
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from zrun.core.host.storage_thread import StorageThread
-from zrun.formats.inputs import record, versions
+from zrun.formats.inputs import contents, meaning, record, samples
 from zrun.formats.inputs.record import Entry
-from zrun.formats.inputs.summary import digest_of
-from zrun.restart.inputs.limits import MAX_SETTINGS_BYTES, FirstFiles
+from zrun.formats.inputs.versions import digest_of
+from zrun.restart.inputs.data_sets import DataSets
+from zrun.restart.inputs.limits import MAX_KEPT_BYTES, MAX_SETTINGS_BYTES, MOST_SAMPLED_FILES
 from zrun.restart.inputs.readings import Reading, Readings
 from zrun.restart.inputs.selection import InputSelection, absolute
 from zrun.restart.inputs.write_backs import WriteBacks
+from zrun.restart.inputs.writer import RecordWriter
 from zrun.watch.process import file_stream
 
+_MOST_PROMPT: Final = 100
+"""Once a process has this many inputs, its modules are recorded in batches."""
+_BEGINNING_BYTES: Final = 512
 _MOST_UNREAD: Final = 1000
 """The limit for files that this process writes although no process of its node has read them."""
 _MOST_COPIES: Final = 10_000
@@ -57,17 +61,16 @@ class InputRecorder:
         """The inputs of this process that are sources, if it is rank 0."""
         self._seen: set[str] = set()
         """The inputs that this process has dealt with."""
-        self._settings = FirstFiles()
         self._readings = Readings()
         self._originals: dict[str, str] = {}
         """The source of each copy that the process has made."""
         self._unread_counts: Counter[tuple[bool, bool]] = Counter()
         """By whether the file existed and lies outside the roots, so that no series crowds out a rewritten one."""
         self._own_entries: list[Entry] = []
-        self._unwritten: list[Entry] = []
 
         # What is known of the record, which the node's other processes extend too
-        self._offset = 0
+        self._has_caught_up = False
+        self._command_began_at = math.inf
         self._job_began_at = math.inf
         self._requested_at = math.inf
         """When the latest attempt began that the user has requested."""
@@ -83,26 +86,31 @@ class InputRecorder:
         """The inputs that some process has read before its first step. A resumed one may count steps by then."""
         self._digests: dict[str, str] = {}
         """Of the inputs that this node has read in this attempt."""
-        self._trees: dict[str, str] = {}
-        """By the digest of the content."""
+        self._described: dict[str, str] = {}
+        """The `tree` of each content that this node has kept or parsed, by its digest."""
+        self._data_sets = DataSets()
+        self._sampled: set[str] = set()
+        """The large or binary inputs."""
         self._uses: set[tuple[str, int | None]] = set()
         """The key of each named file that was used, with the launch of its reading, or None for a writing."""
-        self._storage: StorageThread | None = None
+        self._writer = RecordWriter(origin.node_dir)
         self._write_backs = WriteBacks()
 
     def after_fork(self) -> None:
         self.origin = self.origin.for_child()
-        self._storage = None
+        self._writer = RecordWriter(self.origin.node_dir, self._writer.offset)
+        self._has_caught_up = False
         self._write_backs = WriteBacks()
-        self._unwritten = []
 
     def learn(self, entries: Sequence[Entry]) -> None:
-        node = Path(self.origin.node_dir).name
         for entry in entries:
             if entry["event"] == record.STARTED:
                 self._job_began_at = min(self._job_began_at, entry["at"])
                 if entry["requested"] == self.origin.requested:
                     self._requested_at = min(self._requested_at, entry["at"])
+                    self._command_began_at = min(self._command_began_at, entry.get("began_at", math.inf))
+            elif entry["event"] == record.DATA and entry["requested"] == self.origin.requested:
+                self._data_sets.add(entry["files"])
             elif entry["event"] == record.WRITTEN:
                 self._written.add(entry["file"])
             elif entry["event"] == record.IGNORED and entry["requested"] == self.origin.requested:
@@ -112,27 +120,33 @@ class InputRecorder:
             elif entry["event"] in (record.SAMPLED, record.OVERWRITTEN):
                 self._uses.add((entry["key"], entry.get("launch")))
             elif entry["event"] == record.READ:
-                self._trees[entry["digest"]] = entry["tree"]
-                if entry["attempt"] == self.origin.attempt and entry.get("node", node) == node:
-                    self._digests.setdefault(entry["file"], entry["digest"])
-                if entry["is_new"] and entry["file"] not in self._inputs:
-                    self._new.add(entry["file"])
-                if not entry.get("is_late"):
-                    self._of_set_up.add(entry["file"])
-                self._add_input(entry["file"])
+                self._learn_reading(entry)
 
-    def _add_input(self, file: str) -> None:
+    def _learn_reading(self, entry: Entry) -> None:
+        file = entry["file"]
+        node = self.origin.node_dir.rpartition("/")[2]
+        if entry.get("node", node) == node:
+            self._described[entry["digest"]] = entry["tree"]
+            if entry["attempt"] == self.origin.attempt:
+                self._digests.setdefault(file, entry["digest"])
+        if entry.get("blocks") and entry["requested"] == self.origin.requested and file not in self._sampled:
+            self._sampled.add(file)
+            self._data_sets.add([file])
+        if not entry.get("is_late"):
+            self._of_set_up.add(file)
         if file not in self._inputs:
+            if entry["is_new"]:
+                self._new.add(file)
             self._inputs.add(file)
-            self._folders.update(map(str, Path(file).parents))
+            if file.rpartition("/")[0] not in self._folders:
+                self._folders.update(map(str, Path(file).parents))
 
     def move_to(self, origin: ProcessOrigin) -> None:
         """Continue in another job, and record there what is known so far."""
         with file_stream.LOCK:
-            if self._storage is not None:
-                self._storage.finish()
+            self._writer.finish()
             self.origin = origin
-            self._offset = 0
+            self._writer = RecordWriter(origin.node_dir)
             entries = self._own_entries
             self._own_entries = []
             for entry in entries:
@@ -156,24 +170,42 @@ class InputRecorder:
     def is_data(self, file: str, reading: Reading) -> bool:
         return file not in self._inputs and self._readings.is_data(reading.site)
 
-    def note_doubtful_read(self, file: str, reading: Reading) -> None:
+    def note_unnamed_read(self, file: str, reading: Reading) -> None:
         """Like `note_read`, for a file that may well be data or another program's output. See readings.py."""
         if not reading.step:
             self._note_original(file, is_module=False)
         if file in self._seen or not self.selection.may_be_input(file):
             return
         with file_stream.LOCK:
-            if self._readings.admit(file, reading):
-                self._examine(file, is_module=False, may_be_output=True, is_late=bool(reading.step))
-            self._ignore(self._readings.take_data(reading.site))
+            # This comes before any call to the storage, because a loader's worker opens each of its samples.
+            if self._readings.admit(file, reading) and self._examine(file, is_late=bool(reading.step)):
+                self._readings.note_sampled(reading.site)
+            if sample := [file for file in self._readings.take_data(reading.site) if file in self._inputs]:
+                self.add(record.DATA, files=sample)
 
     def look_for_polling(self, file: str, reading: Reading) -> None:
         # A script may write its defaults into a control file, and poll that from another line.
         from_any_site = file not in self._of_set_up or file in self._written_back
-        if file in self._inputs:
+        if file in self._inputs and file not in self._sampled:
             with file_stream.LOCK:
-                if self._readings.note_again(file, reading, from_any_site=from_any_site):
+                has_changed = partial(self._has_changed, file)
+                if self._readings.note_again(file, reading, from_any_site=from_any_site, has_changed=has_changed):
                     self._ignore([file])
+
+    def _has_changed(self, file: str) -> bool:
+        with suppress(OSError):
+            is_newer = Path(file).stat().st_ctime > self._requested_at
+            return is_newer and digest_of(Path(file).read_bytes()) != self._digests.get(file)
+        return False
+
+    def look_for_rolling(self, file: str) -> None:
+        """Call for each file that the process reads, also in a loader's worker."""
+        if not self._has_caught_up:
+            with file_stream.LOCK:
+                self._catch_up()
+        if rolling := self._data_sets.take_rolling(file, self._requested_at):
+            with file_stream.LOCK:
+                self._ignore(rolling)
 
     def _ignore(self, files: Sequence[str]) -> None:
         for file in files:
@@ -194,42 +226,84 @@ class InputRecorder:
         if file in self._seen or not self.selection.may_be_input(file):
             return
         with file_stream.LOCK:
-            # This comes before any call to the storage, because a loader's worker opens each of its samples.
-            if is_module or file in self.selection.named or self._settings.admit(file):
-                # The shell's writes are unseen.
-                self._examine(file, is_module=is_module, may_be_output=self.is_below_wrapper and not is_module)
+            self._examine(file, is_module=is_module)
 
-    def _examine(self, file: str, *, is_module: bool, may_be_output: bool, is_late: bool = False) -> None:
-        """With `may_be_output`, a file that is newer than the job counts as written by one of its programs."""
+    def _examine(self, file: str, *, is_module: bool = False, is_late: bool = False) -> bool:
+        """Record the file if it is an input. Return whether it is large or binary."""
         with suppress(OSError):
             status = os.stat(file)  # noqa: PTH116
-            if not stat.S_ISREG(status.st_mode) or (not is_module and status.st_size > MAX_SETTINGS_BYTES):
-                return
-            content = Path(file).read_bytes()
+            if not stat.S_ISREG(status.st_mode):
+                return False
+            is_large = not is_module and status.st_size > MAX_SETTINGS_BYTES
+            content = _read_beginning(file) if is_large else Path(file).read_bytes()
             self._seen.add(file)
-            if b"\0" in content or self.selection.is_signal(file, content) or self.selection.links_away(file):
-                return
-            self._catch_up()
+            is_data = is_large or b"\0" in content
+            if self.selection.is_signal(file, content) or self.selection.links_away(file):
+                return is_data
+
             # A shell's `cp -a`, `rsync` or `tar` gives a new file an old time of modification.
             made_at = max(status.st_mtime, status.st_ctime) if self.is_below_wrapper else status.st_mtime
-            if not (may_be_output and made_at > self._requested_at) or file in self._inputs:
-                is_source = not is_late and (is_module or file.endswith(".py") or self.selection.may_be_source(file))
-                is_new = made_at > self._job_began_at
-                self._add_version(file, content, is_new=is_new, is_late=is_late, is_source=is_source)
+            if not is_data:
+                self._add_text(file, content, made_at, is_module=is_module, is_late=is_late)
+            elif self.origin.place == 0 and self.selection.may_be_data(file, content):
+                self._add_sample(file, status.st_size, made_at, is_late=is_late)
+            return is_data
+        return False
 
-    def _add_version(self, file: str, content: bytes, *, is_new: bool, is_late: bool, is_source: bool) -> None:
+    def _add_text(self, file: str, content: bytes, made_at: float, *, is_module: bool, is_late: bool) -> None:
+        may_wait = is_module and len(self._seen) > _MOST_PROMPT
+        if not (may_wait and self._writer.has_open_batch):
+            self._catch_up()
+        is_code = is_module or file.endswith(".py")
+        is_given = is_code or file in self.selection.named
+        if not is_code and self._is_output(file, made_at):
+            return
+
+        is_source = not is_late and (is_code or self.selection.may_be_source(file))
         if is_source:
             self.sources.add(file)
         # A launch goes by what rank 0 has read, so another process's entry does not replace that rank's.
         is_known = file in self._digests and not (is_source and self.origin.rank == 0)
         if is_known or file in self._written or file in self._ignored:
             return
+        facts = {"is_new": made_at > self._job_began_at, "is_late": is_late, "is_source": is_source}
+        self._add_version(record.READ, file, content, may_wait=may_wait, **facts)
+        if not is_given and self._command_began_at < made_at <= self._requested_at:
+            self._ignore([file])  # it stays a source, by which a launch tells the members of a sweep apart
+
+    def _is_output(self, file: str, made_at: float) -> bool:
+        """Whether a program of the job may have written the file unseen, before the job's first reading."""
+        if file in self._inputs:
+            return False
+        if file in self.selection.named:
+            return self.is_below_wrapper and made_at > self._requested_at
+        return made_at > self._job_began_at
+
+    def _add_version(self, event: str, file: str, content: bytes, **fields: Any) -> None:
+        """Keep the content, so that it need not be parsed yet. That of a file with a credential is never kept."""
         digest = digest_of(content)
-        if tree := self._trees.get(digest):  # parsing takes far longer than hashing
-            version = versions.InputVersion(len(content), digest, tree if file.endswith(".py") else "")
-        else:
-            version = versions.describe(file, content)
-        self.add(record.READ, file=file, **asdict(version), is_new=is_new, is_late=is_late, is_source=is_source)
+        tree = self._described.get(digest, "")
+        is_worker = self.origin.rank is None and not self.is_below_wrapper  # it reads data, and hardly any settings
+        is_small = file.endswith(".py") or (len(content) <= MAX_KEPT_BYTES and not is_worker)
+        if digest not in self._described and is_small and file.endswith(meaning.SUFFIXES):
+            if not contents.may_have_credential(file, content):
+                fields["content"] = content
+            elif file.endswith((".py", ".json")):  # another parser would have to be imported
+                tree = meaning.digest_meaning(file, content)
+        self.add(event, file=file, size=len(content), digest=digest, tree=tree, **fields)
+
+    def _add_sample(self, file: str, size: int, made_at: float, *, is_late: bool) -> None:
+        """Raises OSError."""
+        self._catch_up()
+        is_named = file in self.selection.named
+        is_just_written = not is_named and self._command_began_at < made_at <= self._requested_at
+        has_room = is_named or file in self._sampled or len(self._sampled) < MOST_SAMPLED_FILES
+        is_settled = file in self._digests or file in self._written or file in self._ignored
+        if has_room and not (is_settled or is_just_written or self._is_output(file, made_at)):
+            blocks = samples.BLOCKS if is_named else samples.FEW_BLOCKS
+            digest = samples.read_sample(Path(file), size, blocks)
+            facts: dict[str, Any] = {"is_new": made_at > self._job_began_at, "is_late": is_late, "is_source": False}
+            self.add(record.READ, file=file, size=size, digest=digest, tree="", blocks=blocks, **facts)
 
     # Writing
 
@@ -260,6 +334,7 @@ class InputRecorder:
         file = absolute(name)
         is_given = file in self.selection.named and not file.endswith(".py")
         is_settings = is_set_up and is_given and file in self._seen and file in self._inputs
+        is_settings &= file not in self._sampled
         if not is_settings or file in self._new or file in self._written or file in self._ignored:
             return False
         with file_stream.LOCK:
@@ -277,7 +352,7 @@ class InputRecorder:
         if file_stream.LOCK.acquire(blocking=False):
             try:
                 for file, content in self._write_backs.take_complete().items():
-                    self.add(record.WROTE, file=file, pid=os.getpid(), **asdict(versions.describe(file, content)))
+                    self._add_version(record.WROTE, file, content, pid=os.getpid())
             finally:
                 file_stream.LOCK.release()
 
@@ -298,33 +373,23 @@ class InputRecorder:
             self._catch_up()
             return (key, launch) in self._uses
 
-    def add(self, event: str, **fields: Any) -> None:
-        """Append an entry. If that fails, it is written with the next one."""
+    def add(self, event: str, *, content: bytes | None = None, may_wait: bool = False, **fields: Any) -> None:
+        """Append an entry. See RecordWriter for `content` and `may_wait`."""
         origin = self.origin
         entry = {"event": event, "attempt": origin.attempt, "requested": origin.requested, **fields}
         entry |= {"rank": origin.rank, "format": record.FORMAT}
         if event == record.READ:
             entry["place"] = origin.place
-        with file_stream.LOCK, suppress(OSError):  # a full disk is reported by whatever needs it more
-            self._own_entries.append({"event": event, **fields})
+        with file_stream.LOCK:
+            self._own_entries.append({"event": event, "content": content, **fields})
             self.learn([entry])
-            self._unwritten.append(entry)
-            self._start_storage().post(self._write)
-
-    @file_stream.paused()
-    def _write(self) -> None:
-        if entries := self._unwritten[:]:
-            record.append(Path(self.origin.node_dir), entries)
-            del self._unwritten[: len(entries)]
+            self._writer.add(entry, content, may_wait=may_wait)
 
     def _catch_up(self) -> None:
-        with suppress(OSError):
-            read = file_stream.paused()(partial(record.read_from, Path(self.origin.node_dir), self._offset))
-            entries, self._offset = self._start_storage().call(read)
-            self.learn(entries)
+        self._has_caught_up = True
+        self.learn(self._writer.read_new())
 
-    def _start_storage(self) -> StorageThread:
-        """Return the thread that uses the run directory, so that a stall there does not hold the script up for long."""
-        if self._storage is None:
-            self._storage = StorageThread()
-        return self._storage
+
+def _read_beginning(file: str) -> bytes:
+    with Path(file).open("rb", buffering=0) as stream:
+        return stream.read(_BEGINNING_BYTES)

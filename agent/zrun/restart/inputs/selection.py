@@ -10,10 +10,14 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.restart.script_saves.own_files import is_cache
+from zrun.formats.script_saves.file_types import Kind, is_cache, kind_of_name
 from zrun.watch.process import own_modules
 
+_MOST_NAMED: Final = 256
+"""A pattern of the shell may name thousands of shards."""
 _DOCUMENT_SUFFIXES: Final = (".md", ".markdown", ".rst", ".adoc")
+_ARCHIVE_HEADER_BYTES: Final = 512
+"""They hold the name of the first member that `torch.save` writes."""
 _DOCUMENT_NAMES: Final = ("README", "LICENSE", "CHANGELOG")
 _ASSIGNMENT: Final = re.compile(rb"^(export +)?[A-Z_][A-Z0-9_]* *=", re.MULTILINE)
 _GENERATED_IN: Final = (
@@ -32,13 +36,15 @@ class InputSelection:
     """Takes normalized absolute paths. `named` are the files on the command line.
 
     `roots` are the working directory and the script's folder. Settings may lie anywhere in their *projects*, as with
-    Hydra's `../conf`. What lies further away, such as a token or a shared index, is not edited for an experiment.
+    Hydra's `../conf`, or in a named folder. What lies further away, such as a token, is not edited for an experiment.
     """
 
     def __init__(self, named: Iterable[str], roots: Iterable[str]) -> None:
         self.named = frozenset(named)
         self.roots = tuple(os.path.join(root, "") for root in roots)  # noqa: PTH118 - with a final slash
         self._projects = tuple(os.path.join(_find_project(Path(root)), "") for root in self.roots)  # noqa: PTH118
+        folders = (name for name in sorted(self.named)[:_MOST_NAMED] if _is_own_folder(name))
+        self._projects += tuple(f"{path}/" for folder in folders for path in (folder, os.path.realpath(folder)))
 
     def may_be_input(self, file: str) -> bool:
         if file.endswith(".pyc"):
@@ -88,6 +94,12 @@ class InputSelection:
         is_hidden = file.rpartition("/")[2].startswith(".") and not file.endswith(".py")
         return is_hidden and file not in self.named and not _ASSIGNMENT.search(content)
 
+    def may_be_data(self, file: str, beginning: bytes) -> bool:
+        """Whether a large or binary file is neither a checkpoint nor a cache, which other processes may rewrite."""
+        path = Path(file)
+        is_checkpoint = kind_of_name(path) is not Kind.OTHER or b"/data.pkl" in beginning[:_ARCHIVE_HEADER_BYTES]
+        return not is_checkpoint and "cache" not in f"{path.parent.name}/{path.name}".lower()
+
     def needs_own_reader(self, file: str) -> bool:
         """Whether the file is an input only if the user's own code reads it, as a prompt. No argument names it."""
         name = file.rpartition("/")[2]
@@ -108,6 +120,10 @@ def _find_project(root: Path) -> Path:
     folders = list(takewhile(lambda folder: not _is_common(folder), (root, *root.parents)))
     repositories = (folder for folder in folders if os.path.exists(folder / ".git"))  # noqa: PTH110 - never raises
     return next(repositories, root.parent if root.parent in folders else root)
+
+
+def _is_own_folder(name: str) -> bool:
+    return os.path.isdir(name) and not _is_common(Path(name))  # noqa: PTH112 - never raises
 
 
 def _is_common(folder: Path) -> bool:

@@ -5,36 +5,24 @@ trains. The guess can be wrong in two ways:
 
 - zrun has continued an old run, but the training has other settings or another output folder.
 - zrun has started a new run, but an old run has left this very training unfinished.
-
-The same comparison shows whether a requeue runs files that were edited for another training.
 """
 
 import functools
-import re
-import string
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import NoReturn
 
 from zrun.core import env
-from zrun.core.diagnosis.risks import ANOTHER_TRAINING, EDITED_TRAINING, UNFINISHED_TRAINING
+from zrun.core.diagnosis.risks import ANOTHER_TRAINING, UNFINISHED_TRAINING
 from zrun.core.host.private_files import write_text
-from zrun.core.host.procfs import read_or_empty
 from zrun.core.run_dir import RunFolder
-from zrun.core.storage import reads
-from zrun.core.strings.commands import quote_command
-from zrun.core.strings.formatting import format_list
 from zrun.formats import other_runs
-from zrun.restart.inputs.hooks import edits_of
 from zrun.restart.resume import call_matching, settings, unfinished_runs
 from zrun.restart.resume.call_matching import Call, TrainingRecord
 from zrun.restart.verify.results import end_job
 from zrun.watch.rank.context import RankContext
-
-_NUMBER: Final = re.compile(r"\d+(\.\d+)?(e[-+]?\d+)?")
-_WORD: Final = re.compile(r"[^\W_]+")
 
 
 class RunCheck:
@@ -60,16 +48,6 @@ class RunCheck:
         difference = f"the output folder was {before.directory}, not {call.directory}"
         if self._auto_resume_marker:
             self._refuse(self._auto_resume_marker, difference)
-
-        is_requeue = reads.exists(RunFolder(Path(env.get(env.RUN_DIR))).requeue_marker)
-        if not is_requeue or "code" in self._rank.settings.allow_changed:
-            return
-        edited = edits_of(self._rank).list_since(interrupted.attempt)
-        if edited and _may_have_renamed(edited, before.directory, call.directory):
-            what = f"{format_list(edited, 3)} changed before the requeue, and {difference}"
-            resume = quote_command("resume", env.get(env.JOB))
-            hint = f"undo the edit, unless it is meant for this job too; then run {resume}"
-            end_job(self._rank, EDITED_TRAINING, what, hint)
 
     def compare_settings(self, now: Mapping[str, str], warning: str) -> None:
         """Warn if the settings differ from those of the interrupted training.
@@ -100,20 +78,6 @@ class RunCheck:
             what = f"this is the training that {job} has not finished, with the same output folder"
             hint = f"Launch again with --resume={job} to continue it, or with --fresh to start over."
             end_job(self._rank, UNFINISHED_TRAINING, what, hint)
-
-
-def _may_have_renamed(edited: Sequence[str], before: str, now: str) -> bool:
-    """Whether the edited files can explain the folder's new name. A script may also draw a name at each start.
-
-    Such a name has words that none of those files has. Numbers prove nothing, because a script may compute them.
-    """
-    if _NUMBER.sub("", before) == _NUMBER.sub("", now):
-        return True
-    new_words = set(_WORD.findall(now)) - set(_WORD.findall(before))
-    # In `large2`, the file may spell only `large`.
-    new_words |= {word.rstrip(string.digits) for word in new_words} - {""} - set(_WORD.findall(before))
-    spelled = {word for file in edited for word in _WORD.findall(read_or_empty(Path(file)).lower())}
-    return not new_words or any(word.lower() in spelled for word in new_words)
 
 
 @functools.cache

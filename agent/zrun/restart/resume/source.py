@@ -17,6 +17,7 @@ from zrun.core import env
 from zrun.core.errors import CheckpointError, UnreadableError
 from zrun.core.guard import Guard
 from zrun.formats.script_saves.ledger import Entry
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.resume import chooser
 from zrun.restart.resume.catalog import Format
 from zrun.restart.resume.chooser import Candidate
@@ -92,6 +93,7 @@ def choose_source(
     world_size: int,
     *,
     sealed: bool = False,
+    resumes_by_itself: bool = False,
     requested: Callable[[], list[Candidate]] | None = None,
 ) -> ResumeSource:
     """Return zrun's state or the job's newest checkpoint, whichever is better, or else an intact starting point.
@@ -104,6 +106,7 @@ def choose_source(
         world_size: The framework's number of ranks.
         sealed: ZrunCallback or Resumable has added checksums to the framework's checkpoints, and chooses among them
             itself. Then only zrun's state may be returned.
+        resumes_by_itself: The script has asked the framework to load a checkpoint.
         requested: Lists the checkpoint that the script asks for, and then older ones that may stand in for it.
 
     """
@@ -115,6 +118,8 @@ def choose_source(
         with managed.guard:
             choice = _agree(checkpoints, state, managed.gather)
         if choice is not None and choice.checkpoint is None:
+            if not resumes_by_itself:
+                edits_of(rank).check_before_resume()
             # No checkpoint is better, so zrun's state wins, and `checkpoints` must expect no load.
             checkpoints.resume_elsewhere()
             return ResumeSource(state=managed.accept(choice.reason))
@@ -129,6 +134,8 @@ def choose_source(
         choice = _agree(checkpoints, None, functools.partial(_gather, world_size=world_size))
     if choice is None:
         choice = _AgreedSource(None)
+    if choice.checkpoint is not None and not resumes_by_itself:
+        edits_of(rank).check_before_resume()
     # If no checkpoint was chosen although an earlier attempt has written one, this reports that it goes unused.
     checkpoints.resume_from(choice.checkpoint, unshared=choice.unshared)
     if choice.checkpoint is not None:

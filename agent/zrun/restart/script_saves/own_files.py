@@ -1,24 +1,16 @@
 """Tells the script's files from those of zrun, of caches and of the system."""
 
 import os
-import re
 from contextlib import suppress
-from typing import Final
 
 from zrun.core import env
 from zrun.core.ipc.injected_faults import Drill
-
-_NOT_THE_SCRIPTS: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/\.triton/|^/(dev|proc|sys)/")
+from zrun.formats.script_saves.file_types import is_cache
 
 
 def is_the_scripts(path: str) -> bool:
     """Return False for zrun's own files, and for those of caches and of the system."""
     return not path.startswith(list_own_folders()) and not is_cache(path)
-
-
-def is_cache(path: str) -> bool:
-    """Whether the file belongs to a cache, or to the system."""
-    return _NOT_THE_SCRIPTS.search(path) is not None
 
 
 def list_own_folders() -> tuple[str, ...]:

@@ -12,6 +12,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.storage import reads
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.script_saves import early_checkpoint, hooks, latest
 from zrun.restart.script_saves.early_checkpoint import FilledArguments
 from zrun.watch.rank.context import RankContext
@@ -44,6 +45,8 @@ def extra_arguments(rank: RankContext) -> list[str]:
     # Only one node may see the checkpoint, as on a local disk. All ranks must still get the same arguments.
     if node_count > 1:
         arguments = of_any_rank(rank, arguments, "restart-args")
+    if arguments:
+        edits_of(rank).check_before_resume()
     if tracker is not None and not tracker.has_job_stepped:
         training_of(rank).protection_reporter.has_save_to_pass = bool(arguments)
 

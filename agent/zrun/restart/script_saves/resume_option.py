@@ -19,6 +19,7 @@ from typing import Any, Final
 from zrun.core.guard import Guard
 from zrun.core.hooks.patches import Patches
 from zrun.core.storage import reads
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.handover import Handover, Option
 from zrun.restart.script_saves.latest import Checkpoint
@@ -49,6 +50,7 @@ class _Filler:
     def __init__(self, rank: RankContext, handover: Handover) -> None:
         self._guard = Guard("filling in the resume option", rank.warn)
         self._handover = handover
+        self._edits = edits_of(rank)
         self._may_fill = rank.settings.resume != "never"
         self._left_over: list[str] | None = None
         """The words that the previous parser has not recognized, and that the script may give to another one."""
@@ -120,6 +122,7 @@ class _Filler:
         if not self._handover.is_shared(checkpoint.attempt, Path(checkpoint.path)):
             return
 
+        self._edits.check_before_resume()
         first_index = self._handover.trial.choose(len(candidates))
         for values in candidates[first_index:]:
             with suppress(argparse.ArgumentError, TypeError, ValueError):  # the option does not take such a value

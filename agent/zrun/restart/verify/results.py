@@ -60,7 +60,7 @@ _HINTS: Final = {
     Risk.SCHEDULER_NOT_SAVED: "create every scheduler before the Session and pass them all: scheduler=[first, second]",
     Risk.INEXACT_RESUME: "change this setup if the job must resume bit for bit; `zrun drill` tests it",
     Risk.RANKS_DIFFER: "make the order identical on all ranks: seed every shuffle by the epoch, do not split by rank",
-    Risk.CODE_CHANGED: "launch from a copy of the code; if the edit is intended, pass --allow-changed code",
+    Risk.CODE_CHANGED: "if the change is not meant for this job, stop it, undo the change, and resume it",
     Risk.BATCH_DIFFERS: (
         "draw each batch at the top of its own step, not ahead of it, and derive it only from the step number and "
         "saved state"

@@ -18,7 +18,7 @@ from typing import Any, Final
 import torch
 
 from zrun.core.errors import CheckpointError, message_of
-from zrun.restart.inputs.hooks import was_edited
+from zrun.restart.inputs.edits import was_edited
 from zrun.restart.resume.model_changes import NOT_RESTORED
 from zrun.state.attributes.attribute_values import is_clock
 from zrun.state.attributes.attributes import SELF, Attributes

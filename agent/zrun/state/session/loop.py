@@ -26,6 +26,7 @@ from zrun.core.errors import CheckpointError, UsageError
 from zrun.core.guard import Guard
 from zrun.core.ipc.heartbeat import Flag, Phase
 from zrun.formats.metrics.losses import LOSS, is_training_loss
+from zrun.restart.inputs.edits import edits_of
 from zrun.restart.losses import LossMonitor, NoLossMonitor
 from zrun.restart.resume.optimizer_settings import KEY as OPTIMIZER
 from zrun.restart.resume.optimizer_settings import Built, OptimizerSettings
@@ -251,6 +252,8 @@ class Loop:
         built_settings = settings_guard.call(of_groups, self.train_state.param_groups())
         self._note_built_optimizers(fingerprint, settings_guard)
         restored = self.saver.restore(fingerprint, total, strategy, self._rng.rank)
+        if restored is not None:
+            edits_of(context).check_before_resume()
         self._settle_optimizer_settings(restored)
         if built_settings is not None and (restored is None or self._optimizer_settings.record is None):
             with settings_guard:

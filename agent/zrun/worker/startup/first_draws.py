@@ -20,7 +20,7 @@ from zrun.core.host.private_files import make_folder
 from zrun.core.host.storage_thread import StorageThread
 from zrun.core.release import stamp
 from zrun.core.run_dir import RunFolder
-from zrun.restart.inputs.hooks import edits_of
+from zrun.restart.inputs.edits import edits_of
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.watch.steps.training import training_of
@@ -106,7 +106,7 @@ def _count_draws(torch: Any, before: Any, after: Any) -> int:
 
 def is_at_first_step(rank: RankContext, torch: Any) -> bool:
     """Whether the generator's next numbers are those of the job's first step."""
-    if edits_of(rank).list_since(1):  # the set-up may now draw where it did not
+    if edits_of(rank).has_edits_since(1):  # the set-up may now draw where it did not
         return False
     try:
         fields = json.loads(locate(rank).read_text())

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
+from zrun.watch.process import own_modules
 from zrun.watch.rank.context import RankContext
 from zrun.worker.startup import own_code, seeds
 from zrun.worker.startup.hidden_imports import HiddenImports, ImportEffects
@@ -66,6 +67,8 @@ class Preload:
         """What the imports have read and changed in this process, apart from sys.modules."""
         self._plain_code: set[own_code.Executed] = set()
         """The user's code on whose being plain the imports rely."""
+        self._package_stamps: dict[str, object] = {}
+        """By the file of each preloaded top-level package. An installer replaces that together with all others."""
 
     def load(
         self, left_out: Collection[str], *, same_rank: bool, must_stop: Callable[[], bool] = lambda: False
@@ -158,6 +161,9 @@ class Preload:
         with env.record_reads(self._effects.read_variables), contextlib.suppress(Exception):
             importlib.import_module(name)
         sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self._gate]
+        packages = {module.partition(".")[0] for module in sys.modules.keys() - self._initial_modules}
+        for file in {own_modules.file_of(package) or "" for package in packages} - self._package_stamps.keys():
+            self._package_stamps[file] = _stamp(file)
 
         after = env.snapshot()
         # The script must not see a variable before the import that sets it. torch imports most of its submodules only
@@ -182,6 +188,9 @@ class Preload:
 
         # An edit may have added a patch. The new interpreter records the imports again.
         if not all(code.is_current() for code in self._plain_code):
+            start_over()
+        # After an upgrade, the script's later imports would mix two versions of a library.
+        if any(_stamp(file) != stamp for file, stamp in self._package_stamps.items()):
             start_over()
 
         names = [name for name in sys.modules if name not in self._initial_modules and not is_standard(name)]
@@ -218,6 +227,14 @@ def _is_repeatable(
         return False
     # torch and NumPy are always safe. Another library may read the rank, or be patched by one of the user's modules.
     return recorded.package in _SELF_CONTAINED or (same_rank and (is_plain or not user_modules))
+
+
+def _stamp(file: str) -> object:
+    with contextlib.suppress(OSError):
+        if file:
+            status = Path(file).stat()
+            return status.st_size, status.st_mtime_ns
+    return None
 
 
 def _is_gpu_open() -> bool:

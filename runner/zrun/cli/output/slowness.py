@@ -6,7 +6,7 @@ from zrun.cli.output.console import one_line
 from zrun.core.ipc.time_account import LABELS
 from zrun.decisions.views.schema import FindingStatus, TimeStatus
 
-_LONGEST = 500
+_LONGEST = 1500
 _MIN_SHOWN = 0.005
 
 

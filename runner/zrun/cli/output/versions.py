@@ -4,7 +4,7 @@ from itertools import pairwise
 from typing import Final
 
 from zrun.core.strings.formatting import format_list
-from zrun.wire.versions import Versions
+from zrun.wire.versions import Versions, list_changed_packages
 
 _MAIN_PACKAGES: Final = ("torch", "transformers", "accelerate", "lightning", "pytorch-lightning", "deepspeed", "numpy")
 _MOST_CHANGES: Final = 10
@@ -25,7 +25,7 @@ def describe_versions(changes: list[Versions]) -> list[str]:
     for before, now in pairwise(changes):
         lines.append(f"different at the start of attempt {now.attempt}")
         lines += [fact for fact in _facts(now) if fact not in _facts(before)]
-        if changed := _changed_packages(before, now):
+        if changed := list_changed_packages(before, now):
             lines.append(f"  packages: {format_list(changed, _MOST_CHANGES)}")
     return lines
 
@@ -35,10 +35,3 @@ def _facts(record: Versions) -> list[str]:
     commit = f"{git.commit} in {git.root}, {_TREE[git.modified]}" if git else "not recorded"
     python = f"{record.python} at {record.executable}" if record.python else "not recorded for this kind of command"
     return [f"  commit: {commit}", f"  python: {python}", f"  zrun: {record.release}"]
-
-
-def _changed_packages(before: Versions, now: Versions) -> list[str]:
-    if before.packages is None or now.packages is None:
-        return []
-    names = sorted({name for name, _ in before.packages.items() ^ now.packages.items()})
-    return [f"{name} {now.packages.get(name, 'removed')} (was {before.packages.get(name, 'absent')})" for name in names]

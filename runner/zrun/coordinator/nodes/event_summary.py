@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from zrun.core.diagnosis.risks import FILES_EDITED
 from zrun.decisions.events import (
     AttemptStarted,
     BadLossReported,
@@ -105,6 +106,8 @@ class EventSummary:
     """Each attempt's newest bad loss, such as a NaN."""
     findings: dict[int, dict[str, bool]] = field(default_factory=dict)
     """By attempt and `Finding.key`, whether the finding is over."""
+    edit_text: str = ""
+    """That of the latest finding about edited files."""
     suspected: Suspected | None = None
     """The suspicion of a hang that has not been cleared, if any."""
     is_watch_interrupted: bool = False
@@ -160,6 +163,8 @@ class EventSummary:
                 self.bad_losses[event.attempt] = event.loss
             case FindingReported():
                 self.findings.setdefault(event.attempt, {})[event.finding.key] = event.finding.over
+                if event.finding.code == FILES_EDITED:
+                    self.edit_text = event.finding.text
             case Suspected():
                 self.suspected = None if event.cleared else event
                 self.is_watch_interrupted = False
@@ -184,7 +189,8 @@ class EventSummary:
         known = dict(self.findings.get(attempt, {}))
         events = []
         for finding in findings:
-            if is_new_finding(finding, known):
+            names_other_files = finding.code == FILES_EDITED and not finding.over and finding.text != self.edit_text
+            if is_new_finding(finding, known) or names_other_files:
                 known[finding.key] = finding.over
                 events.append(FindingReported(attempt, finding))
         return events

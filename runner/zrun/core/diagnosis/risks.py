@@ -21,7 +21,7 @@ OPTIMIZER_CHANGED: Final = "optimizer-changed"
 TRAINING_REPEATED: Final = "training-repeated"
 """Always ends the job: a restart starts over, although the script had saved its weights just before its own error."""
 EDITED_TRAINING: Final = "edited-training"
-"""Always ends the job: a requeue runs edited files, which have renamed the output folder of Trainer or Lightning."""
+"""Always ends the job: after a requeue, zrun would continue the training with edited files."""
 FILES_EDITED: Final = "files-edited"
 """Always ends the job: an automatic restart would run edited or deleted files. None of the script has run."""
 TRAINING_RESET: Final = "training-reset"
@@ -72,7 +72,7 @@ TRAINING_FAULTS: Final = frozenset({"replicas-diverged", "data-differs-across-ra
 """These say that the training itself is wrong, whether or not it ever resumes."""
 _NOT_IN_SESSION: Final = frozenset({"variable-not-saved", "counter-not-restored", "backward-loss-differs"})
 """These are inferred from what a script has not given to its Session."""
-ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS, NOT_PUT_BACK}
+ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS, NOT_PUT_BACK, "code-changed"}
 """These end no job, even a strict one."""
 _PARTS: Final = ("weights", "optimizer", "data")
 NEWEST: Final = "newest"

@@ -50,7 +50,6 @@ def build_launch_plan(job: Job, current: AttemptRecord, assignment: NodeAssignme
         sync_steps=job.spent.sync_steps,
         after_oom=job.spent.host_oom,
         save_at=job.spent.save_at,
-        after_fix=current.number == job.attempt_after_fix,
         has_outside_ranks=has_outside_ranks(job.attempts[:-1]),
         requested_attempt=current.requested_attempt,
         late_error=None if current.late_error is None else (current.late_error.attempt, current.late_error.step),

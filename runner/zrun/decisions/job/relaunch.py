@@ -69,8 +69,6 @@ def handle_relaunch(context: EventContext) -> None:
     elif job.stage is Stage.PERSISTING and job.persisting is not None:
         # The job was only waiting for its snapshot to be written before it ended in `persisting.stage`. Cancel that
         # end, and reset what a resume of the ended job would reset.
-        if job.persisting.stage is Stage.FAILED:
-            job.attempt_after_fix = job.attempt + 1  # the user may have fixed the failure before this launch
         attempt.fatal_risk = None
         job.spent = BudgetUsage()
         job.persisting = None

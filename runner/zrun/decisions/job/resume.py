@@ -70,9 +70,6 @@ def _set_starting_point(context: EventContext, command: Command, old_spec: JobSp
 def _reopen(context: EventContext, who: str) -> None:
     """Have a job that has ended wait for nodes again, with full restart budgets."""
     job = context.job
-    # Mark the next attempt as following a failure, which the user may have fixed.
-    if job.stage is Stage.FAILED:
-        job.attempt_after_fix = job.attempt + 1
     job.spent = BudgetUsage()
     quarantine_suspect_data(context)
     relocation.end(job)

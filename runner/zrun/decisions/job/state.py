@@ -677,8 +677,6 @@ class Job:
     """The number of attempts before the latest launch or resume."""
     is_launch_unasked: bool = False
     """The latest request for an attempt came from a requeue or a repeated command."""
-    attempt_after_fix: int = 0
-    """The first attempt after the latest resume of a failed job."""
 
     # Its history.
     timed_out: bool = False

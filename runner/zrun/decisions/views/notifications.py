@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final
 
+from zrun.core.diagnosis.risks import FILES_EDITED
 from zrun.core.states import FaultClass
 from zrun.core.strings.formatting import truncate
 from zrun.decisions.job.state import AttemptRecord, FindingRecord, Incident, Job
@@ -16,6 +17,7 @@ from zrun.decisions.transitions import Stage
 from zrun.decisions.views.account import describe_skipped, itemize_cost, state_cause, without_cause
 from zrun.decisions.views.attempt_time import NO_PAUSES, Pauses
 from zrun.decisions.views.cost import incident_cost
+from zrun.decisions.views.findings import EDIT_UNDONE
 from zrun.decisions.views.incidents import incident_summary
 from zrun.decisions.views.losses import bad_losses_view
 from zrun.decisions.views.next_step import fatal_incident, next_step
@@ -49,6 +51,9 @@ def list_notifications(job: Job, now: float, pauses: Pauses = NO_PAUSES) -> Iter
         timeline.append((loss["at_s"], Notification(key, "bad_loss", f"{job.job}: {loss['text']}", facts)))
     for record in job.findings.values():
         timeline.append((record.at, _finding_notification(job, record)))
+        if record.over and record.finding.code == FILES_EDITED:
+            text = f"{job.job}: {EDIT_UNDONE}"
+            timeline.append((record.at, Notification(f"finding-{record.finding.key}-over", "edited", text)))
     for previous, attempt in pairwise(job.attempts):
         if attempt.started_at is not None and not _awaits_first_step(job, attempt):
             timeline.append((attempt.started_at, _restart_notification(job, previous, attempt, pauses)))

@@ -19,6 +19,7 @@ from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_po
 from zrun.decisions.job.recovery.saved_work import name_step
 from zrun.decisions.job.recovery.spoiled_training import find_stop_reason
 from zrun.decisions.job.state import Job
+from zrun.decisions.views.findings import has_edits
 from zrun.decisions.views.schema import FallbackStatus, ResumePointStatus
 
 _OBSTACLES: Final = {
@@ -80,6 +81,8 @@ def resume_point_view(
 
     may_load = point.source is not ResumeKind.START or point.obstacle is Obstacle.EXPORT
     stop_reason = find_stop_reason(job) if is_live and may_load else ""
+    if is_live and has_edits(job):
+        stop_reason = "its files were edited"
     if stop_reason:
         text = _describe_stop(stop_reason, job.job) + text
 

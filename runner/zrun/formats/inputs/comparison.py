@@ -8,12 +8,20 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
+from typing import Final
 
 from zrun.core.storage import reads
+from zrun.core.strings.commands import quote_command
+from zrun.core.strings.formatting import format_list
 from zrun.formats.inputs import record, versions
+from zrun.formats.inputs.contents import KeptContents
 from zrun.formats.inputs.record import Entry
 from zrun.formats.inputs.versions import InputVersion
+
+_MOST_LISTED_CHARACTERS: Final = 1300
+"""A screenful, which also fits into a risk or a notification."""
 
 
 @dataclass(slots=True)
@@ -28,9 +36,30 @@ class InputChanges:
     def files(self) -> list[str]:
         return [*self.edited, *self.deleted]
 
+    def describe(self, job: str, when: str = "") -> str:
+        """Name all files, or else a screenful and the command that shows the rest."""
+        lengths = accumulate(len(file) + 2 for file in self.files)
+        listed = {file for file, length in zip(self.files, lengths, strict=True) if length <= _MOST_LISTED_CHARACTERS}
+        parts = []
+        for verb, files in (("edited", self.edited), ("deleted", self.deleted)):
+            if files:
+                count = len(listed.intersection(files))
+                names = format_list(files, count) if count else f"{len(files)} of its files"
+                parts.append(f"{names} {'was' if len(files) == 1 else 'were'} {verb}")
+        text = f"{' and '.join(parts)} {when}".rstrip()
+        return text if listed.issuperset(self.files) else f"{text} ({quote_command('describe', job)} shows all)"
 
-def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int) -> InputChanges:
-    """Compare with what the attempt `requested` and its automatic restarts have read. `place` is the node's rank."""
+
+def find_changes(
+    run_dir: Path, entries: Sequence[Entry], requested: int, *, node: str, place: int, has_late: bool = True
+) -> InputChanges:
+    """Compare with what the attempt `requested` and its automatic restarts have read. `place` is the node's rank.
+
+    What was first read in mid-training may belong to one launch, like a file with a process id. So only an automatic
+    restart compares that, with `has_late`.
+    """
+    kept = KeptContents(run_dir)
+    data = {file for entry in entries if entry["event"] == record.DATA for file in entry["files"]}
     written = record.list_written(entries)
     readings: dict[str, list[Entry]] = {}
     places = set()
@@ -38,7 +67,8 @@ def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int
     write_backs: dict[str, list[Entry]] = {}
     for entry in entries:
         if entry["event"] == record.READ and entry["requested"] == requested:
-            readings.setdefault(entry["file"], []).append(entry)
+            if has_late or not entry.get("is_late"):
+                readings.setdefault(entry["file"], []).append(entry)
             places.add(entry["place"])
         elif entry["event"] == record.IGNORED and entry["requested"] == requested:
             ignored.add(entry["file"])
@@ -53,11 +83,11 @@ def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int
         if not expected or file in written or file in ignored:
             continue
         try:
-            compare = partial(_differs_from_all, file, expected)
+            compare = partial(_differs_from_all, file, expected, kept)
             # One retry is enough to tell that the storage fails. A pause for each file would only delay the restart.
             is_edited = compare() if changes.unreadable else reads.retry(compare)
         except reads.ABSENT:
-            if _was_deleted(file, of_file, node) and os.path.realpath(file) not in written:
+            if file not in data and _was_deleted(file, of_file, node) and os.path.realpath(file) not in written:
                 changes.deleted.append(file)
         except OSError:
             changes.unreadable.append(file)
@@ -67,8 +97,31 @@ def find_changes(entries: Sequence[Entry], requested: int, node: str, place: int
     return changes
 
 
-def _differs_from_all(file: str, expected: set[InputVersion]) -> bool:
-    return all(versions.is_edited(file, version) for version in expected)
+def find_changes_of_first_node(run_dir: Path, entries: Sequence[Entry], *, has_late: bool) -> InputChanges:
+    """Compare the files on this machine with those that the job's first node has last read."""
+    readings = [entry for entry in entries if entry["event"] == record.READ and entry["place"] == 0]
+    if not readings:
+        return InputChanges()
+    last = readings[-1]
+    return find_changes(run_dir, entries, last["requested"], node=last["node"], place=0, has_late=has_late)
+
+
+def list_untrained(entries: Sequence[Entry]) -> set[int]:
+    """Return the attempts that a requeue has begun with edited files, and that have not trained with those."""
+    begun = {entry["requested"] for entry in entries if entry["event"] == record.STARTED and entry.get("unaccepted")}
+    return begun - {entry["requested"] for entry in entries if entry["event"] == record.TRAINED}
+
+
+def is_just_written(file: str, began_at: float) -> bool:
+    """Whether the file is no module, and has been written since a command or its batch script `began_at`."""
+    try:
+        return not file.endswith(".py") and Path(file).stat().st_mtime > began_at
+    except OSError:
+        return False
+
+
+def _differs_from_all(file: str, expected: set[InputVersion], kept: KeptContents) -> bool:
+    return all(versions.is_edited(file, version, kept) for version in expected)
 
 
 def _choose_versions(readings: Sequence[Entry], node: str, place: int, places: set[int]) -> set[InputVersion]:
@@ -82,13 +135,15 @@ def _choose_versions(readings: Sequence[Entry], node: str, place: int, places: s
         if entry["node"] not in by_node or entry["attempt"] > by_node[entry["node"]]["attempt"]:
             by_node[entry["node"]] = entry
     if own := by_node.get(node):
-        return {_version_of(entry) for entry in by_node.values() if entry is own or entry["attempt"] > own["attempt"]}
+        return {
+            InputVersion.of(entry) for entry in by_node.values() if entry is own or entry["attempt"] > own["attempt"]
+        }
 
     readers = {entry["place"] for entry in readings}
     if place not in readers and readers != places:
         return set()
     last_attempt = max(entry["attempt"] for entry in by_node.values())
-    latest = {_version_of(entry) for entry in by_node.values() if entry["attempt"] == last_attempt}
+    latest = {InputVersion.of(entry) for entry in by_node.values() if entry["attempt"] == last_attempt}
     return latest if len(latest) == 1 else set()  # otherwise each node has its own
 
 
@@ -98,15 +153,11 @@ def _add_written_versions(read: set[InputVersion], write_backs: Sequence[Entry])
     last = {(entry["node"], entry["pid"]): entry for entry in write_backs if entry["attempt"] == attempt}
     if any(entry["event"] == record.WRITING for entry in last.values()):
         return set()
-    return read | set(map(_version_of, last.values()))
-
-
-def _version_of(entry: Entry) -> InputVersion:
-    return InputVersion(entry["size"], entry["digest"], entry["tree"])
+    return read | set(map(InputVersion.of, last.values()))
 
 
 def _was_deleted(file: str, readings: Sequence[Entry], node: str) -> bool:
-    if all(entry["is_new"] or entry.get("is_late") for entry in readings):
+    if all(entry["is_new"] or entry.get("is_late") or entry.get("blocks") for entry in readings):
         return False  # such as a temporary file of native code, a part of a checkpoint, or data that is used up
     # A new node may have its copy of the code in another folder.
     return any(entry["node"] == node for entry in readings) or os.path.isdir(Path(file).parent)  # noqa: PTH112

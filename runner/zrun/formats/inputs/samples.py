@@ -1,6 +1,6 @@
-"""Takes *samples* of the files that a job's command names, from which a later launch learns that data was replaced.
+"""Takes *samples* of files, which show whether data was replaced, however large it is.
 
-A file's *key* is a digest of its name in the command, which may hold a secret.
+A named file's *key* is a digest of its name in the command, which may hold a secret.
 """
 
 import hashlib
@@ -15,7 +15,9 @@ from zrun.core.storage import reads
 _CODE_SUFFIXES: Final = (".py", ".sh", ".yaml", ".yml", ".toml", ".gin")
 """The rules for edits cover these files."""
 _BLOCK_BYTES: Final = 1 << 16
-_BLOCKS: Final = 16
+BLOCKS: Final = 16
+FEW_BLOCKS: Final = 4
+"""For a file that no argument names. A job may read many, from slow storage."""
 
 
 def find_paths(arguments: Iterable[str], workdir: Path) -> dict[str, Path]:
@@ -29,17 +31,20 @@ def find_paths(arguments: Iterable[str], workdir: Path) -> dict[str, Path]:
 
 
 def take_sample(path: Path, size: int | None = None) -> str | None:
-    """Return "SIZE:DIGEST" for a readable regular file, or for its first `size` bytes. It reads at most 1 MiB."""
+    """Like `read_sample`, but return None unless it is a readable regular file."""
     with suppress(OSError, ValueError):
-        if not reads.is_file(path):
-            return None
-        with path.open("rb", buffering=0) as file:
-            size = os.fstat(file.fileno()).st_size if size is None else size
-            length = min(size, _BLOCK_BYTES)
-            starts = sorted({(size - length) * index // (_BLOCKS - 1) for index in range(_BLOCKS)})
-            blocks = b"".join(os.pread(file.fileno(), length, start) for start in starts)
-        return f"{size}:{hashlib.sha256(blocks).hexdigest()[:16]}"
+        if reads.is_file(path):
+            return read_sample(path, path.stat().st_size if size is None else size, BLOCKS)
     return None
+
+
+def read_sample(path: Path, size: int, blocks: int) -> str:
+    """Return "SIZE:DIGEST" for blocks that are spread over the file's first `size` bytes. Raises OSError."""
+    length = min(size, _BLOCK_BYTES)
+    starts = sorted({(size - length) * index // (blocks - 1) for index in range(blocks)})
+    with path.open("rb", buffering=0) as file:
+        content = b"".join(os.pread(file.fileno(), length, start) for start in starts)
+    return f"{size}:{hashlib.sha256(content).hexdigest()[:16]}"
 
 
 def size_of(sample: str) -> int:

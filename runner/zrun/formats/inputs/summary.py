@@ -1,10 +1,9 @@
 """Reduces the input record to what a launch needs in order to recognize a run.
 
 A *source* is a module or a settings file that defines the training: rank 0 has imported it, or has read it before its
-first step. A launch compares the bytes of the sources, except those of the *results*, which the job has written itself.
+first step. A launch compares the sources, except those of the *results*, which the job has written itself.
 """
 
-import hashlib
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from pathlib import Path
 from zrun.core.storage import reads
 from zrun.formats.inputs import record
 from zrun.formats.inputs.record import Entry
+from zrun.formats.inputs.versions import digest_of
 
 
 @dataclass(slots=True)
@@ -37,6 +37,7 @@ class InputSummary:
     output: str = ""
     """The output folder of Trainer or Lightning; "" for any other script."""
     named: NamedFiles = field(default_factory=NamedFiles)
+    entries: list[Entry] = field(default_factory=list, compare=False, repr=False)
 
     @property
     def paths(self) -> list[str]:
@@ -50,13 +51,15 @@ class InputSummary:
 
 def summarize(entries: Iterable[Entry]) -> InputSummary:
     """Take entries in the order of `record.read_all`."""
-    summary = InputSummary()
+    summary = InputSummary(entries=list(entries))
     of_named_files = []
-    for entry in entries:
+    for entry in summary.entries:
         if entry["event"] in (record.LAUNCHED, record.SAMPLED, record.OVERWRITTEN):
             of_named_files.append(entry)
         elif entry["event"] == record.RESULT:
             summary.results.add(entry["file"])
+        elif entry["event"] == record.DATA:
+            summary.sources = {file: digest for file, digest in summary.sources.items() if file not in entry["files"]}
         elif record.is_of_rank_0(entry):
             _add_of_rank_0(summary, entry)
     summary.named = _summarize_named_files(of_named_files)
@@ -85,10 +88,6 @@ def _summarize_named_files(entries: list[Entry]) -> NamedFiles:
     for entry in sorted(readings, key=itemgetter("at")):
         named.as_read.setdefault(entry["key"], entry["sample"])
     return named
-
-
-def digest_of(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()
 
 
 def hash_changed(digests: dict[str, str]) -> dict[str, str | None]:

@@ -25,6 +25,7 @@ _TEMPORARY: Final = re.compile(
     re.IGNORECASE,
 )
 """Matches names such as `tmpab12`, `last.pt.tmp`, `last.pt.part` and `last_temp.pt`."""
+_CACHE: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/\.triton/|^/(dev|proc|sys)/")
 _METRICS: Final = re.compile(r"\.(csv|tsv|jsonl)$|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
 
 
@@ -75,6 +76,11 @@ def may_accompany(path: Path) -> bool:
 def is_metrics(name: str) -> bool:
     """Whether the name is that of a table or log of metrics, such as `loss.csv` or a TensorBoard file."""
     return _METRICS.search(name) is not None
+
+
+def is_cache(path: str) -> bool:
+    """Whether the file belongs to a cache, or to the system."""
+    return _CACHE.search(path) is not None
 
 
 def is_named_checkpoint(path: Path) -> bool:

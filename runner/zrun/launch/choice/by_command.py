@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from zrun.core.states import JobState
+from zrun.formats.inputs.comparison import InputChanges
 from zrun.launch.choice.records import ENDED_FOR_GOOD, MOST_NAMED, NEW_RUN, LaunchRequest, Match, PastRun, RunChoice
 from zrun.launch.choice.resuming import choose_for_bare_resume, resume_requeued, resume_unfinished
 
@@ -45,7 +46,7 @@ def _continue_unasked(request: LaunchRequest, run: PastRun, match: Match) -> Run
     # resume it goes on to `_start_over` below, which gives their reason.
     if run.state in ENDED_FOR_GOOD and not run.refusal:
         can_continue = run.state != JobState.SUCCEEDED and run.lists_checkpoints
-        message = f"starting over; --resume={run.job} would continue that {run.state} run"
+        message = f"{_describe_new_run(run)}; --resume={run.job} would continue that {run.state} run"
         return RunChoice(None, message) if can_continue else NEW_RUN
 
     # Another run had the very same command. Nothing says which of the two this launch should continue.
@@ -53,7 +54,7 @@ def _continue_unasked(request: LaunchRequest, run: PastRun, match: Match) -> Run
         return _explain_twin(request, run)
 
     changes = [
-        *(f"{file} was edited" for file in run.edited_files),
+        *([InputChanges(edited).describe(run.job)] if (edited := run.edited_files) else []),
         *(f"{folder} was deleted" for folder in run.deleted_output_folders),
     ]
     if run.refusal or changes:
@@ -83,8 +84,9 @@ def _unedited_first(matches: Sequence[tuple[PastRun, Match]]) -> list[tuple[Past
 def _choose_requeued(request: LaunchRequest, earlier: Sequence[tuple[PastRun, Match]]) -> RunChoice | None:
     """Resume this command's run from before a requeue of the Slurm job, if there is one.
 
-    A requeue runs the same batch script again, so an edit or an incidental difference is no obstacle. But that script
-    may hold a sweep. So of this Slurm job's runs, only the first of these groups that is not empty is considered:
+    A requeue runs the same batch script again, so an incidental difference is no obstacle, and the ranks judge an
+    edit. But that script may hold a sweep.
+    So of this Slurm job's runs, only the first of these groups that is not empty is considered:
 
     1. those with the same arguments and variables, and with unedited files;
     2. those with the same arguments and variables;
@@ -134,8 +136,13 @@ def _explain_twin(request: LaunchRequest, run: PastRun) -> RunChoice:
     if request.is_launch:
         return _start_over(run, "its command made this very launch several times")
     why = f"{run.job} did not finish, but this command ran several times at once"
-    return RunChoice(None, f"{why}; starting over (--resume=JOB picks a run, and --name tells them apart)")
+    return RunChoice(None, f"{why}; {_describe_new_run(run)} (--resume=JOB picks a run, and --name tells them apart)")
 
 
 def _start_over(run: PastRun, why: str) -> RunChoice:
-    return RunChoice(None, f"{run.job} did not finish, but {why}; starting over (--resume={run.job} would continue it)")
+    advice = f"--resume={run.job} would continue it"
+    return RunChoice(None, f"{run.job} did not finish, but {why}; {_describe_new_run(run)} ({advice})")
+
+
+def _describe_new_run(run: PastRun) -> str:
+    return "starting a new run, whose script may load its own checkpoint" if run.has_script_saved else "starting over"

@@ -152,6 +152,10 @@ class PastRun(Protocol):
         """Its verdict names a checkpoint of zrun's."""
 
     @property
+    def has_script_saved(self) -> bool:
+        """Its script has a checkpoint of its own, which it may load in any run."""
+
+    @property
     def once_key(self) -> str: ...
     @property
     def match(self) -> Match | None:

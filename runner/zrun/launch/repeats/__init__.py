@@ -3,6 +3,7 @@
 For any launch or resume:
 
     saved_work.py     whether the run has anything to continue from
+    changed_inputs.py whether the user must decide, because its inputs have changed
 
 For a job file (job_file.py):
 

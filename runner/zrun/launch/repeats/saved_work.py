@@ -38,7 +38,7 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
 
     # If zrun was killed, as at the loss of its node, the script may have a save that the verdict does not know.
     verdict_knows_nothing = not resume_point and not script_checkpoint
-    if not has_ended and verdict_knows_nothing and _has_script_saved(folder):
+    if not has_ended and verdict_knows_nothing and has_script_saved(folder):
         return SavedWork.IF_LOADED
 
     # Without a resume point, count on the script's checkpoint, unless the script is known to have ignored it.
@@ -50,7 +50,7 @@ def find_saved_work(folder: RunFolder) -> SavedWork:
     return SavedWork.CERTAIN if resume_point["source"] == ResumeKind.SCRIPT else SavedWork.NONE
 
 
-def _has_script_saved(folder: RunFolder) -> bool:
+def has_script_saved(folder: RunFolder) -> bool:
     """Whether the ledger lists a checkpoint that still exists."""
     with suppress(OSError):
         # Reading covers all nodes. The node, attempt and rank ("", 0, 0) matter only for writing.

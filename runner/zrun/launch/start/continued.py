@@ -12,6 +12,7 @@ from zrun.client.stored import read_state
 from zrun.core.host.private_files import write_text
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.storage import reads
 from zrun.formats import other_runs
 from zrun.launch import moved_runs, same_command
 from zrun.launch.choice.records import RunChoice
@@ -42,8 +43,8 @@ def continue_run(spec: JobSpec, origin: JobFile | Command, folder: RunFolder, ch
     is_asked = origin.resume is not None or choice.is_submitted or bool(rollback)
     options = rollback if is_asked and not choice.is_requeue else rollback | {"unasked": True}
     prepare_resume(folder, spec_to_dict(spec), options, fenced=fenced, token=token)
-    if choice.is_requeue:
-        write_text(folder.requeue_marker, "")
+    if not choice.is_requeue:
+        write_text(folder.accepted_edits_marker, "")
     return spec
 
 
@@ -61,6 +62,18 @@ def _submitted_rollback(folder: RunFolder) -> dict[str, Any]:
     return record["submission"]["rollback"] if is_unused else {}
 
 
+def list_lasting_changes(folder: RunFolder, allowed: list[str]) -> list[str]:
+    """Return those keys of the stored `--allow-changed` that hold for a later `zrun resume` too."""
+    return [key for key in allowed if key != "code" or not reads.exists(folder.code_allowed_once_marker)]
+
+
+def note_allowed_code(folder: RunFolder, spec: dict[str, Any]) -> None:
+    """Call before the run continues with `spec`. Unless it was launched so, `--allow-changed code` must not last."""
+    is_stored = "code" in read_stored_spec(folder).get("allow_changed", ())
+    if "code" in spec.get("allow_changed", ()) and not is_stored:
+        write_text(folder.code_allowed_once_marker, "")
+
+
 def prepare_resume(
     folder: RunFolder, spec: dict[str, Any], request: dict[str, Any], *, fenced: str = "", token: str = ""
 ) -> None:
@@ -74,10 +87,11 @@ def prepare_resume(
     move = moved_runs.settle(folder, spec)
     secure_token(folder, token)
 
-    # Clear the last launch's flags: that it resumed without `--resume` or after a requeue, that it ended in favour of
+    # Clear the last launch's flags: that it resumed without `--resume` or accepted edits, that it ended in favour of
     # an earlier run, and what it launched.
     folder.auto_resume_marker.unlink(missing_ok=True)
-    folder.requeue_marker.unlink(missing_ok=True)
+    folder.accepted_edits_marker.unlink(missing_ok=True)
+    note_allowed_code(folder, spec)
     other_runs.forget_match(folder)
     folder.launch_ids_file.unlink(missing_ok=True)
 

@@ -32,6 +32,7 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.start import credentials
 from zrun.launch.start.access_token import secure_token
 from zrun.launch.start.checkpoint_dir import check_checkpoints
+from zrun.launch.start.continued import note_allowed_code
 from zrun.launch.start.embedded import announce_choice, create_run, reject_other_users_run
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.render import slurm, slurm_flags
@@ -106,7 +107,9 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
         for (job_file, choice), folder in zip(planned, folders, strict=True):
             task = job_file.task
             spec = credentials.withhold(folder, job_file.spec)
-            if choice.folder is None:
+            if choice.folder is not None:
+                note_allowed_code(folder, spec_to_dict(spec))
+            else:
                 job = SlurmJob(accepted.id, requeue_count=0, array_task=task)
                 runs.write_job(folder, spec_to_dict(spec), to_yaml(spec), job)
             job_file.additions.write(folder)  # what the command line and the shell add to the job file
@@ -128,6 +131,7 @@ def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dic
         arguments.append(f"--array={task}")
     accepted = _sbatch(script, arguments, before["folder"] if reads.is_folder(Path(before["folder"])) else None)
 
+    note_allowed_code(folder, spec_to_dict(spec))
     submission = before.copy()
     submission["resumed_spec"] = spec_to_dict(spec)
     submission["rollback"] = rollback

@@ -10,7 +10,7 @@ the parts of each Value that may differ the next time, such as a port or the nam
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -54,6 +54,7 @@ class Invocation:
         caller: The identity of the caller alone. The job's other nodes use it to find the launches of their command.
         dated_word_positions: The positions of the words that hold today's date, as an output folder's name may.
         settings: What the identity's digest of the settings is made from.
+        began: When the command was given.
 
     """
 
@@ -61,6 +62,7 @@ class Invocation:
     caller: Identity
     dated_word_positions: frozenset[int]
     settings: Sequence[object]
+    began: float = field(default=0.0, compare=False)
 
     @classmethod
     def of(
@@ -85,6 +87,7 @@ class Invocation:
                 position for position, word in enumerate(words) if reader.has_date(word.text)
             ),
             settings=settings,
+            began=began,
         )
 
     def identity_before(self, move: Move) -> Identity:

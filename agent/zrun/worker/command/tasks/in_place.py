@@ -89,7 +89,7 @@ def _find_mentioned_variable() -> str:
     modules = (own_modules.file_of(name) for name in list(sys.modules) if own_modules.is_user_module(name))
     files = {sys.argv[0], *filter(None, modules)}
     with suppress(OSError):
-        files.update(summarize(record.read_all(Path(env.get(env.RUN_DIR)))).sources)
+        files.update(summarize(record.read_all(Path(env.get(env.RUN_DIR)), for_launch=True)).sources)
     for text in (*sys.argv, *(read_or_empty(Path(file)) for file in files)):
         for name in _JOB_VARIABLES:
             if name in text:

@@ -9,6 +9,7 @@ from zrun.cli.commands.inspecting.incidents import summary
 from zrun.cli.commands.inspecting.status import describe_status
 from zrun.cli.commands.job_command import job_command
 from zrun.cli.output import console
+from zrun.cli.output.edits import describe_edits
 from zrun.cli.output.versions import describe_versions
 from zrun.client.disk_use import without_deleted
 from zrun.client.lookup import Target, read_json
@@ -40,6 +41,8 @@ def describe(target: Target, as_json: bool) -> int:
     console.put(f"\nfolder: {folder}")
     if target.folder is not None:
         console.put("\n" + "\n".join(describe_versions(versions)))
+        for line in describe_edits(target.folder):
+            console.put(line)
     if status["incidents"]:
         console.put("\nincidents\n" + "\n".join(f"  {summary(incident)}" for incident in status["incidents"]))
     if status["checkpoints"]:

@@ -8,6 +8,7 @@ The Target is the job that the user has named. Its `coordinator` is set only for
 """
 
 import shlex
+import time
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -35,18 +36,19 @@ from zrun.core.host import atomic_files
 from zrun.core.resume_advice import TYPED, repeat_command, spell_out
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import JobState
+from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
 from zrun.launch import command_record, holders, launch_environment, moved_runs, runs, slurm_runs
 from zrun.launch.choice.resuming import describe_resume
 from zrun.launch.launch_environment import NotRepeatableError
-from zrun.launch.repeats import replaced_data
+from zrun.launch.repeats import changed_inputs
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.launch.rollback import rollback_options
 from zrun.launch.start import credentials
 from zrun.launch.start.access_token import place_token
 from zrun.launch.start.buckets import describe_unsure_lease
-from zrun.launch.start.continued import prepare_resume
+from zrun.launch.start.continued import list_lasting_changes, note_allowed_code, prepare_resume
 from zrun.launch.start.embedded import hand_over, make_starter
 from zrun.launch.stop_requests import to_numbers
 from zrun.launch.supervisor import slurm_job
@@ -150,7 +152,10 @@ def _find_submitted_job(target: Target, step: int | None) -> Target:
 def _ask_coordinator(target: Target, changes: _Changes, rollback: dict[str, Any]) -> None:
     """Ask a standing coordinator to resume its job, with this shell's values of the secrets."""
     has_changes = bool(changes.allow_changed) or changes.data_limit is not None
-    options = rollback | ({"spec": _read_spec(target, changes)} if has_changes else {})
+    options = dict(rollback)
+    if has_changes or (target.folder is not None and reads.exists(target.folder.code_allowed_once_marker)):
+        options["spec"] = _read_spec(target, changes)
+        note_allowed_code(target.local_folder(), options["spec"])
     with target.client() as client:
         secret_names = {*decode_status(client.status(target.job))["secrets_missing"], *_secrets_in(target)}
         client.send_command(target.job, "resume", {"options": options, "secrets": env.select(sorted(secret_names))})
@@ -163,7 +168,7 @@ def _secrets_in(target: Target) -> list[str]:
 
 
 def _read_spec(target: Target, changes: _Changes) -> dict[str, Any]:
-    """Read the stored spec, and apply `changes`. Keeps its `allow_changed` unless new keys are given."""
+    """Read the stored spec, and apply `changes`. Keeps the lasting keys of its `allow_changed`."""
     spec = read_stored_spec(target.folder)
     record = slurm_record.read(target.folder)
     # `restarts` is None until the submitted Slurm job has begun the run. So far, only the submission has the new spec.
@@ -173,7 +178,12 @@ def _read_spec(target: Target, changes: _Changes) -> dict[str, Any]:
         raise NotFoundError(f"the run directory of {target.job} was deleted or is not on this machine")
     if changes.data_limit is not None:
         spec = {**spec, "data": {**spec.get("data", {}), "max_quarantined": changes.data_limit, "max_explicit": True}}
-    return {**spec, "allow_changed": list(changes.allow_changed)} if changes.allow_changed else spec
+    stored_keys = spec.get("allow_changed", [])
+    lasting = list_lasting_changes(target.local_folder(), stored_keys)
+    # New keys replace the stored ones, apart from `code`.
+    kept = [key for key in lasting if key == "code" or not changes.allow_changed]
+    allowed = [*dict.fromkeys([*kept, *changes.allow_changed])]
+    return spec if allowed == stored_keys else {**spec, "allow_changed": allowed}
 
 
 def _resume_embedded(
@@ -265,7 +275,7 @@ def _prepare_here(
             console.say(f"zrun: warning: {warning}")
         runs.move_to_slurm_job(folder)
         slurm_runs.begin(folder)
-        replaced_data.record(folder, spec)
+        changed_inputs.record(folder, spec, time.time())
         write_backend(folder, backend)
         # It is always rewritten, because its mtime determines the newest run.
         atomic_files.write_json(folder.spec_json, spec_to_dict(spec))

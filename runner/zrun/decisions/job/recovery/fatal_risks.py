@@ -10,6 +10,7 @@ from typing import Final
 
 from zrun.core.diagnosis.risks import (
     BEST_SCORE_RESET,
+    EDITED_TRAINING,
     FILES_EDITED,
     MODULE_LOST,
     OPTIMIZER_RESET,
@@ -40,6 +41,7 @@ STOPS_AT: Final[Mapping[str, frozenset[Start]]] = {
     BEST_SCORE_RESET: frozenset({Start.RESTART}),
     STATE_LOST: frozenset({Start.RESTART, Start.WANTED_RESTART, Start.REQUEUE}),
     FILES_EDITED: frozenset({Start.RESTART, Start.WANTED_RESTART}),
+    EDITED_TRAINING: frozenset({Start.RESTART, Start.WANTED_RESTART, Start.REQUEUE}),
 }
 """By a risk's code, the starts at which it ends the job."""
 

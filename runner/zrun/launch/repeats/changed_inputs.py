@@ -1,0 +1,123 @@
+"""Keeps a repeated launch from continuing a run whose inputs have changed, unless the user asks for that.
+
+A scheduler's cancellation looks like a preemption. Whoever cancels a job to fix its code or data wants a new training,
+and whoever has only added to them may want the old one, so the user must say which.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from zrun.client.stored import read_state
+from zrun.core import env
+from zrun.core.errors import UsageError
+from zrun.core.host.file_system import identify_container
+from zrun.core.resume_point import SavedWork
+from zrun.core.run_dir import RunFolder
+from zrun.core.states import FINAL
+from zrun.formats.inputs import record as input_record
+from zrun.formats.inputs.comparison import InputChanges, find_changes_of_first_node, is_just_written
+from zrun.formats.inputs.samples import find_paths, size_of, take_sample
+from zrun.formats.inputs.summary import NamedFiles
+from zrun.launch import finished_launches, moved_runs
+from zrun.launch.choice.records import RunChoice
+from zrun.launch.repeats.saved_work import find_saved_work
+from zrun.migrations.input_records import read_inputs
+from zrun.spec.job import JobSpec
+
+_MOST_FILES: Final = 32
+"""A pattern of the shell may name thousands of shards, and the launch waits for each sample."""
+
+
+def record(folder: RunFolder, spec: JobSpec, began: float) -> None:
+    """Take the named files as they are now. The command was given at `began`."""
+    samples: dict[str, str] = {}
+    for key, path in _find_paths(spec).items():
+        if len(samples) < _MOST_FILES and (sample := take_sample(path)):
+            samples[key] = sample
+    earlier = read_inputs(folder).named
+    fields = {"launch": earlier.launch + 1, "samples": samples, "container": identify_container()}
+    entry = input_record.outside_attempts(input_record.LAUNCHED, began_at=_include_batch_script(began), **fields)
+    with suppress(OSError):  # a full disk is reported by whatever needs it more
+        input_record.append(folder.root, [entry])
+
+
+def _include_batch_script(began: float) -> float:
+    """Return when the command's batch script began, if it has one. In an interactive allocation, people edit files."""
+    allocation_start = env.get("SLURM_JOB_START_TIME")
+    is_batch = env.get("ENVIRONMENT") == "BATCH" and allocation_start.isdecimal()
+    return min(began, int(allocation_start)) if is_batch else began
+
+
+def check(
+    choice: RunChoice, spec: JobSpec, began: float, *, is_asked: bool, is_by_slurm: bool, written: Collection[Path] = ()
+) -> RunChoice:
+    """Return the choice to continue a run whose inputs may have changed. Raises UsageError if the user must decide.
+
+    Nobody can answer after a requeue or in a new container, so the ranks decide then. `is_asked` says that the user has
+    asked for the resume. `written` has the named files that the command has just written.
+    """
+    folder = choice.folder
+    if folder is None or choice.needs_no_start:
+        return choice
+    inputs = read_inputs(folder)
+    is_new_container = identify_container() not in ("", inputs.named.container)
+    if (is_by_slurm or is_new_container) and not is_asked:
+        choice = replace(choice, is_requeue=True)
+    if find_saved_work(folder) in (SavedWork.NONE, SavedWork.IN_LAUNCHES):
+        return choice
+
+    # The ranks list the changes of the files that they have read, but not of those that only native code opens.
+    replaced = _find_replaced(folder, spec, inputs.named, written)
+    when = f"since {folder.job} began to train"
+    if is_asked or choice.is_requeue or {"code", "data"} & set(spec.allow_changed):
+        read = {entry["file"] for entry in inputs.entries if entry["event"] == input_record.READ}
+        unread = InputChanges([file for file in replaced if file not in read])
+        warning = unread.describe(folder.job, when) if unread.files else ""
+        return replace(choice, warning=". ".join(filter(None, [choice.warning, warning])))
+
+    entries = moved_runs.translate(folder, inputs.entries)
+    edited = find_changes_of_first_node(folder.root, entries, has_late=False).edited
+    command_start = _include_batch_script(began)
+    if files := sorted({*replaced, *(file for file in edited if not is_just_written(file, command_start))}):
+        hint = "pass --resume to continue that run with the new content, or --fresh for a new run"
+        raise UsageError(InputChanges(files).describe(folder.job, when), hint)
+    return choice
+
+
+def _find_paths(spec: JobSpec) -> dict[str, Path]:
+    return find_paths(spec.run[1:], Path(spec.workdir))
+
+
+def _find_replaced(folder: RunFolder, spec: JobSpec, named: NamedFiles, written: Collection[Path]) -> list[str]:
+    candidates = [
+        path
+        for key, path in _find_paths(spec).items()
+        if key in named.at_launch and _is_replaced(folder, key, path, named)
+    ]
+    if not candidates:
+        return []
+    # `torch.save` writes in native code, so only the ledger knows of it.
+    outputs = {path.resolve() for path in (*written, *map(Path, finished_launches.saved_files(folder)))}
+    return [str(path) for path in candidates if path.resolve() not in outputs]
+
+
+def _is_replaced(folder: RunFolder, key: str, path: Path, named: NamedFiles) -> bool:
+    """Whether the file has other content than the job has found, and is not one that the job writes."""
+    as_read = named.as_read.get(key)
+    before = as_read or named.at_launch[key]
+    if take_sample(path) in (before, None) or key in named.written:
+        return False
+    if as_read:
+        return True
+
+    # Native code may have read the file, as HDF5's does, or written it, as SQLite's does. Or it is a table of results,
+    # to which other jobs append, and this one would at its end.
+    try:
+        has_ended = read_state(folder) in FINAL
+        is_changed_since_end = has_ended and path.stat().st_mtime_ns > folder.verdict_file.stat().st_mtime_ns
+    except OSError:
+        return False
+    return is_changed_since_end and take_sample(path, size_of(before)) != before

@@ -1,0 +1,121 @@
+"""Which changes of large files, binary files and data sets stop a restart."""
+
+import multiprocessing
+from pathlib import Path
+
+import pytest
+import torch
+from tests.restart.edited_jobs import in_shell, job, make, use
+from tests.worker.hooked import install
+
+from zrun.restart.inputs import hooks, recorder
+
+__all__ = ["install", "job"]
+
+SMALL = b"\0a" * 100
+LARGE = b"a\n" * (1 << 20)
+
+
+def write(job, name, content):
+    job.outside()
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_bytes(content)
+
+
+def read_all(names):
+    for name in names:
+        Path(name).read_bytes()
+
+
+@pytest.mark.parametrize("content", [SMALL, LARGE], ids=["binary", "large"])
+@pytest.mark.parametrize("name", ["train.bin", "../../elsewhere/train.bin"])
+def test_replaced_data_stops_the_restart_but_more_or_none_does_not(job, content, name):
+    write(job, name, content)
+    job.start(1, "--data=../../elsewhere")
+    read_all([name])
+    write(job, name, content.replace(b"a", b"b"))
+    job.stops("train.bin was edited")
+    write(job, name, content + b"more")
+    job.restarts(3)
+    job.outside()
+    Path(name).unlink()
+    job.restarts(4)
+
+
+@pytest.mark.parametrize("name", ["teacher.pt", "out/run1.tar", "model.bin", "cache/train.bin"])
+def test_a_checkpoint_or_a_cache_is_no_input(job, name):
+    write(job, name, SMALL)
+    if name.endswith(".tar"):
+        torch.save({"step": 1}, name)
+    job.start(1, name)
+    read_all([name])
+    write(job, name, b"\0other")
+    job.restarts()
+
+
+def test_nor_is_a_file_that_the_job_reads_again_after_a_change(job):
+    write(job, "buffer.npy", SMALL)
+    job.start()
+    read_all(["buffer.npy"])
+    in_shell("echo new > buffer.npy")
+    read_all(["buffer.npy"])
+    job.restarts()
+
+
+@pytest.fixture(params=[b"[1]", SMALL], ids=["text", "binary"])
+def games(job, request):
+    names = [f"games/{number}.json" for number in range(100)]
+    for name in names:
+        write(job, name, request.param)
+    in_shell("true")
+    return names
+
+
+def test_a_regenerated_data_set_stops_the_restart(job, games):
+    job.start()
+    read_all(games)
+    for name in games:
+        write(job, name, b"[2]")
+    with pytest.raises(Exception, match=r"games/0\.json.* were edited"):
+        job.start(2)
+
+
+def test_added_and_deleted_files_of_a_data_set_do_not(job, games):
+    job.start()
+    read_all(games)
+    in_shell("rm games/?.json; echo 1 > games/100.json")
+    job.restarts()
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("name", ["games/0.json", "games/99.json", "games/100.json"])
+@pytest.mark.parametrize("in_worker", [False, True])
+def test_a_data_set_rolls_once_the_job_reads_a_new_or_changed_file(job, games, name, in_worker):
+    def work():
+        hooks.steps.rank.detach_after_fork()
+        read_all([name])
+
+    job.start()
+    read_all(games)
+    job.steps.append(1)
+    in_shell(f"echo 1 | tee games/1.json > {name}")
+    if in_worker:
+        worker = multiprocessing.get_context("fork").Process(target=work)
+        worker.start()
+        worker.join()
+    else:
+        read_all([name])
+    job.restarts()
+
+
+def test_a_data_set_is_not_examined_and_hides_no_settings(job, games, monkeypatch):
+    make("model.json")
+    job.start()
+    with monkeypatch.context() as patch:
+        for number, name in enumerate(games):
+            if number == 65:
+                patch.setattr(recorder.InputRecorder, "_examine", pytest.fail)
+            read_all([name])
+    use("model.json")
+    job.edit("model.json")
+    job.stops("model.json was edited")
