@@ -102,7 +102,7 @@ def test_whatever_was_adopted_resumes_even_with_a_patched_image(container, tmp_p
 
     choice = container.choose(named=named)
     assert (choice.folder, choice.is_implicit_resume) == (folder, False)
-    assert f"despite edits of {script}" in choice.warning
+    assert choice.is_requeue != named  # the ranks then judge the edit
     assert container.choose(fresh=True).folder is None
     assert container.choose(replace(container.spec, run=["train.py", "--lr=2"])).folder is None
 
