@@ -308,6 +308,15 @@ def test_accelerate_lets_its_single_process_finish_a_save(folder, launcher, numb
 
 
 @pytest.mark.extended
+def test_accelerate_does_not_repeat_the_console_of_a_failed_job(folder):
+    folder.write("broken.py", "import missing_module")
+    folder.type("accelerate", "launch", "--num_processes", "1", "broken.py")
+    assert folder.finish() != 0
+    assert folder.output().count(" FAILED: ") == 1, folder.output()
+    assert "CalledProcessError" not in folder.output()
+
+
+@pytest.mark.extended
 def test_fabric_gets_the_ranks_that_it_asks_for(folder):
     fails_once = FAILS_ONCE.replace('"RANK"', '"LOCAL_RANK"')  # Fabric's launcher sets no RANK
     folder.write("fit.py", f"import lightning\nlightning.Fabric(accelerator='cpu', devices=2).launch()\n{fails_once}")

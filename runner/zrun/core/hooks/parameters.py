@@ -17,6 +17,7 @@ from typing import Any, Final
 _CALLBACK: Final = "_, args, state, ..."
 _BY_MODULE: Final = {
     "accelerate.commands.launch": {"_terminate_process_tree": "_, ..."},
+    "accelerate.utils.launch": {"prepare_simple_launcher_cmd_env": "args, ..."},
     "argparse": {"ArgumentParser._parse_known_args": "_, _, _, ..."},
     "multiprocessing.process": {"BaseProcess.start": "_"},
     "subprocess": {"Popen._execute_child": "_, args, _, _, _, _, cwd, env, _, _, shell, ..."},

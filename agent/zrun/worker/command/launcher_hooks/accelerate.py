@@ -17,12 +17,14 @@ from zrun.worker.command.launcher_hooks.takeover import install_hooks, warn
 
 
 def hook(hooks: Patches) -> None:
-    def prepare(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        command, variables = original(*args, **kwargs)
+    def prepare(original: Callable[..., Any], /, args: Any, *more: Any, **kwargs: Any) -> Any:
+        command, variables = original(args, *more, **kwargs)
         with Guard("the take-over of this launch", warn):
             if CommandFolder.from_env() and command[0] == sys.executable:
                 launch = Launch(command[1:], sys.executable, is_single=True)
                 install_hooks("single-launcher-stop", _hook_stop, _accelerate_command())
+                # After a failure, Accelerate would raise an error that repeats zrun's console, below the verdict.
+                args.quiet = True
                 return stand_in.command_for(launch, command), variables
         return command, variables
 
