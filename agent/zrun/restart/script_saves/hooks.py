@@ -31,6 +31,7 @@ from zrun.restart.script_saves.other_weights import OtherWeights
 from zrun.restart.script_saves.repeated_training import RepeatedTraining
 from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.resolving import resolve
+from zrun.restart.script_saves.rotation import RotationWarning
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.script_saves.tracking_guard import warn_of_earlier_end
 from zrun.restart.verify.resume import Reload
@@ -87,6 +88,8 @@ def _install(patches: Patches, rank: RankContext) -> None:
     if rank.rank == 0:
         # It registers itself as a listener, and tells the agent of each complete save.
         Announcer(rank, tracker)
+        rotation = RotationWarning(rank, ledger, tracker.entries, tracker.earlier_files)
+        ledger.listeners.append(Guard("the check of the script's rotation", rank.warn).wrap(rotation.on_ledger_entry))
     rank.step_listeners.append(tracker.step_counted)
     training_of(rank).protection_reporter.pass_listeners.append(tracker.backward_counted)
     training_of(rank).update_listeners.append(tracker.before_update)
