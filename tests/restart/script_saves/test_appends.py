@@ -31,6 +31,27 @@ def test_zruns_own_files_are_not_the_scripts_data(tmp_path, monkeypatch):
     assert reported == [str(tmp_path / "spool.csv")]
 
 
+@pytest.mark.parametrize(
+    ("path", "is_data"),
+    [
+        ("/job/rows.jsonl", True),
+        ("/job/translations.txt", True),
+        ("/job/logs/scores.csv", True),
+        ("/job/train.log", False),
+        ("/job/train_log.txt", False),
+        ("/job/logs/12.txt", False),
+        ("/job/slurm-12.out", False),
+        ("", False),
+    ],
+)
+def test_redirected_standard_output_is_appended_to_unless_it_is_a_log(monkeypatch, path, is_data):
+    monkeypatch.setenv(env.STDOUT_FILE, path)
+    reported = []
+    rank = SimpleNamespace(note=lambda _kind, path, **_: reported.append(path))
+    Appends(rank, on_metrics=lambda *_: None).report_standard_output()
+    assert reported == [path] * is_data
+
+
 @pytest.mark.parametrize(("steps", "warned"), [(0, True), (1, False)])
 def test_a_rerun_names_the_files_that_native_code_was_writing(start, steps, warned):
     first = start(1)

@@ -66,7 +66,7 @@ def environment(
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
 
     # These are passed on from the agent's own environment.
-    variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.DESCRIPTORS, env.IGNORED_SIGNALS))
+    variables |= env.select((env.UNSHARED_RUN_DIR, env.LOG_DIR, env.STDOUT_FILE, env.DESCRIPTORS, env.IGNORED_SIGNALS))
     variables |= env.select((env.DRILL,))  # set under `zrun drill`, which tests a job by injecting faults
     # `rank_variables` chooses the network interface for Gloo and NCCL. The user's own choice overrides it.
     variables = rank_variables(plan, networks(), explicit=spec.placement.interface != "auto") | variables

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core import env
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage import reads
@@ -31,6 +32,8 @@ _NOT_DATA: Final = re.compile(
     r"|/\.cache/"
     r"|^/(dev/(?!shm/)|proc/|sys/)"  # the system's files, apart from those in /dev/shm
 )
+_CONSOLE_LOG: Final = re.compile(r"\.out$|(?<![a-z])logs?(?![a-z]).*\.txt$")
+"""Further names of a log of the standard output, such as `slurm-12.out`, `train_log.txt` and `logs/12.txt`."""
 _MAX_REPORTED: Final = 100
 """Further files are not reported, so the user gets no warning of their repeated rows."""
 _MAX_REMEMBERED: Final = 10_000
@@ -79,10 +82,19 @@ class Appends:
         self.seen_base_names.add(Path(path).name)
         if path in self._reported_paths or path.startswith(self.own_dirs) or not _is_data(path):
             return
+        self._report(path, is_emptied=str(event.path) in self.emptied_paths)
+
+    def report_standard_output(self) -> None:
+        """Call before the script. All attempts print to one file, so a redirection with `>` appends too."""
+        path = env.get(env.STDOUT_FILE)
+        if path and not _NOT_DATA.search(path) and not _CONSOLE_LOG.search(path):
+            self._report(path, is_emptied=False)
+
+    def _report(self, path: str, *, is_emptied: bool) -> None:
         self._reported_paths.add(path)
         if (size := _regular_file_size(path)) is not None:
             self.has_appended = True
-            self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=str(event.path) in self.emptied_paths)
+            self._rank.note(RankEventKind.APPENDS, path=path, size=size, emptied=is_emptied)
 
 
 class OpenOutputs:

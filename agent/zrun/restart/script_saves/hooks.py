@@ -104,6 +104,7 @@ def _install(patches: Patches, rank: RankContext) -> None:
 
     if not rank.is_spawned_worker:  # for a worker that the script has spawned, its rank has done this
         warn_of_earlier_end(rank, tracker.entries)
+        script_hooks_of(rank).start_callbacks.append(lambda _: tracker.appends.report_standard_output())
         with Guard("the search for a save that was cut off", rank.warn):
             _repair_earlier_output(tracker)
             tracker.drop_destroyed_files()

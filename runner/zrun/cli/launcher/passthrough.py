@@ -11,6 +11,7 @@ import os
 import secrets
 import signal
 import socket
+import stat
 import subprocess
 import sys
 import tempfile
@@ -23,9 +24,10 @@ from typing import Any, Final
 from zrun.cli.output import console
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
-from zrun.core.host.procfs import Proc, read_start_time
+from zrun.core.host.private_files import identify_file
+from zrun.core.host.procfs import PROC, Proc, read_start_time
 from zrun.core.interpreters import own_command
-from zrun.core.ipc.console import address
+from zrun.core.ipc.console import STDERR, STDOUT, address
 from zrun.core.strings.commands import quote_command
 from zrun.launch.signal_queue import SignalQueue
 from zrun.launch.streams.layout import NAMES, PREFIX_VARIABLE, Layout, parse_selection
@@ -91,6 +93,16 @@ def create_log_dir(layout: Layout, run_id: str) -> Layout:
         raise UsageError(f"--log-dir {layout.log_dir}: {error.strerror}", "name a writable directory") from None
 
 
+def _find_stdout_file() -> str | None:
+    """Return the regular file that gets this command's stdout. One that gets its stderr too is a log."""
+    if identify_file(STDOUT) == identify_file(STDERR):
+        return None
+    with contextlib.suppress(OSError):
+        if stat.S_ISREG(os.fstat(STDOUT).st_mode):
+            return str((PROC / f"self/fd/{STDOUT}").readlink())
+    return None
+
+
 class Passthrough:
     """A running console process. Programs started after it inherit the variables through which the shim finds it.
 
@@ -118,10 +130,7 @@ class Passthrough:
         self._identity = Proc(self._process.pid, read_start_time(self._process.pid))
         self._waker = Waker()
         env.put(env.CONSOLE, name)
-        if layout.log_dir:
-            env.put(env.LOG_DIR, layout.log_dir)
-        else:
-            env.drop(env.LOG_DIR)
+        env.set_or_unset({env.LOG_DIR: layout.log_dir or None, env.STDOUT_FILE: _find_stdout_file()})
 
     @classmethod
     def start(cls, layout: Layout) -> "Passthrough":
