@@ -48,6 +48,13 @@ def install(rank: "RankContext") -> None:
     script.workers_have_stepped = hooks.workers_have_stepped
     script.replace_error = hooks.refusal  # for a restarted script that declines to train
     script.error_callbacks.append(room.make_room)  # frees zrun's disk space if the script has run out of it
+    script.error_callbacks.append(partial(_examine_weights, rank))
+
+
+def _examine_weights(rank: "RankContext", error: BaseException) -> None:
+    from zrun.restart import nan_weights
+
+    nan_weights.examine(rank, error)
 
 
 def _arm_drill(rank: "RankContext", _torch: ModuleType) -> None:

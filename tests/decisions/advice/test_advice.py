@@ -56,6 +56,12 @@ def until_failed(*failures, play=None):
     return verdict_of(play)
 
 
+def test_nan_weights_are_named_in_the_place_of_the_line():
+    _, advice, text = until_failed(raised(1, "RuntimeError", has_nan_weights=True))
+    assert advice.startswith("look for the earlier step that has made the weights NaN")
+    assert "the weights of rank 1 were already NaN" in text
+
+
 def oom_kill(**more):
     return replace(killed(1, **more), kind=FailureKind.OOM, code="oom")
 

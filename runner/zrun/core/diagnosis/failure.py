@@ -169,6 +169,8 @@ class Failure:
     """A plain loop has raised on the job's first batch. It has no `step`, because it shows none before its update."""
     idle_after_step: int | None = None
     """The last step, if zrun has seen the rank read no training batch since that step, or since its save there."""
+    has_nan_weights: bool = False
+    """The rank has raised in a step, and its weights had been NaN before that step's update."""
 
     def __post_init__(self) -> None:
         if not self.code:
@@ -204,7 +206,7 @@ class Failure:
         """Whether the batch that the host was processing is a plausible cause."""
         if self.growth is not None:  # after a leak, any batch might have been the one to reach the limit
             return False
-        if self.own_error is not None:
+        if self.own_error is not None or self.has_nan_weights:
             return False
         # A device error points to this batch only if no earlier step's kernels can have caused it.
         if self.device_error_steps is not None:

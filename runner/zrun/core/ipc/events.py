@@ -206,6 +206,7 @@ class RankEventFields(TypedDict, total=False):
     is_after_update: bool
     in_first_step: bool
     idle_after_step: int | None
+    has_nan_weights: bool
     collective: str | None
     device_step: int | None
     boundary: int | None

@@ -222,6 +222,7 @@ def _add_failure(evidence: Evidence, job: Job, incident: Incident, failure: Fail
         Sign.IN_LOADER: is_in_loader,
         Sign.IN_TRAINER: "/transformers/trainer.py" in trace,
         Sign.BAD_SAMPLE: repeats and failure.sample is not None and not is_training_data,
+        Sign.NAN_WEIGHTS: failure.has_nan_weights,
         Sign.NO_INODES: bool(failure.full_disks) and all("no inodes" in disk for disk in failure.full_disks),
         Sign.FILE_TOO_LARGE: "file too large" in text_of(failure).lower(),
     }

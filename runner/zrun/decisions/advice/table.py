@@ -166,6 +166,12 @@ TABLE: Final[dict[Cause, tuple[Row, ...]]] = {
     Cause.ERROR: (
         Row(
             None,
+            Sign.NAN_WEIGHTS,
+            "look for the earlier step that has made the weights NaN, as with torch.autograd.set_detect_anomaly(True), "
+            "and check that the newest save is from before it",
+        ),
+        Row(
+            None,
             Sign.BAD_SAMPLE,
             "repair the sample, or fix the error{at}; zrun replaces only what it has seen to be training data",
         ),

@@ -71,6 +71,7 @@ class Sign(Enum):
     """A hang repeats, and a timeout of zrun's has ended it, without a proof such as a deadlock."""
     BAD_SAMPLE = auto()
     """The failure repeats, on a sample that is not known to be training data."""
+    NAN_WEIGHTS = auto()
     HAS_SWITCH = auto()
     """A job field turns off the code of zrun's that has raised."""
     NO_INODES = auto()

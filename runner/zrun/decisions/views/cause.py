@@ -71,7 +71,11 @@ def describe_cause(job: Job, incident: Incident, nodes: list[str]) -> tuple[str,
     elif verdict.fault is FaultClass.PREEMPTION:
         sentence = f"preemption of {_without_ids(incident.headline)}"
 
-    details = [*_describe_exit(failure), *(_without_ids(reason.text) for reason in reasons)]
+    details = [
+        *_describe_exit(failure),
+        *_describe_weights(failure),
+        *(_without_ids(reason.text) for reason in reasons),
+    ]
     return truncate_line(sentence or _without_ids(incident.headline)), details
 
 
@@ -96,6 +100,12 @@ def _describe_exit(failure: Failure | None) -> list[str]:
     if failure is None or "exit_condition" not in failure.measurements:
         return []
     return [f"rank {failure.rank} exited under {failure.measurements['exit_condition']}"]
+
+
+def _describe_weights(failure: Failure | None) -> list[str]:
+    if failure is None or not failure.has_nan_weights:
+        return []
+    return [f"the weights of rank {failure.rank} were already NaN"]
 
 
 def _describe_paths(incident: Incident, verdict: Verdict) -> list[str]:

@@ -77,6 +77,7 @@ def build_failure(
         is_after_update=bool(report.get("is_after_update")),
         in_first_step=bool(report.get("in_first_step")),
         idle_after_step=report.get("idle_after_step"),
+        has_nan_weights=bool(report.get("has_nan_weights")),
         sample=report.get("sample"),
         failed_read=report.get("failed_read"),
         step_data=report.get("step_data"),
@@ -156,8 +157,8 @@ def _correct_blamed_data(failure: Failure, worker: WorkerRecord, report: RankEve
     # Every rank raises for a bad loss, even if another rank's samples have caused it.
     if failure.code == ErrorCode.BAD_LOSS:
         failure = replace(failure, data=None)
-    # No step is skipped for an error of zrun's.
-    if failure.own_error is not None:
+    # No step is skipped for an error of zrun's, or for weights that an earlier step has spoiled.
+    if failure.own_error is not None or failure.has_nan_weights:
         failure = replace(failure, step_data=None)
     failure = _locate_device_error(failure, worker.last_gpu_sync)
     # If a leak has used up a resource, such as memory or open files, that takes the blame instead of the data.
