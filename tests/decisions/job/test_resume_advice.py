@@ -5,7 +5,7 @@ from tests.decisions.playbook import After, asks, fails, heard, killed, running,
 
 from zrun.cli.output.resume_notice import ResumeNotice
 from zrun.cli.output.verdict import format_verdict
-from zrun.core.resume_advice import advise_on_unused_save
+from zrun.core.resume_advice import advise_on_unused_save, spell_out
 from zrun.decisions.events import RiskReported, ScriptSaved
 from zrun.decisions.views.decoding import decode_status
 from zrun.decisions.views.status import verdict_view
@@ -31,6 +31,22 @@ def started_over(arguments):
 def test_resume_is_advised_only_with_a_save():
     assert stopped(command())["hint"] == "run the same command"
     assert "--resume" in stopped(command().given(ScriptSaved(1, ScriptSave(20, "/out/last.pt"))))["hint"]
+
+
+def test_a_resume_that_would_start_over_is_given_the_likely_option():
+    arguments = "--load_weights {checkpoint}"
+    save = ScriptSave(20, "/out/20.pt", resumable=False, arguments=arguments, is_export=True, lacks="the optimizer")
+    verdict = stopped(command().given(ScriptSaved(1, save)))
+    hint = spell_out(verdict["hint"], "zrun python train.py")
+    assert hint.startswith("a plain resume would start over from step 1, unless the script loads /out/20.pt by itself")
+    assert hint.endswith(f"`zrun --resume={verdict['job']} --restart-args='{arguments}' python train.py`")
+
+
+@pytest.mark.parametrize(("play", "setting"), [(command, "--restart-args="), (running, "restart.args: ")])
+def test_without_a_likely_option_the_setting_is_named(play, setting):
+    hint = stopped(play().given(ScriptSaved(1, ScriptSave(20, "/out/20.pt", resumable=False))))["hint"]
+    assert "would start over" in hint
+    assert setting in hint
 
 
 @pytest.mark.parametrize(("arguments", "counts"), [("resume={checkpoint}", (1, 0)), ("", (0, 1))])

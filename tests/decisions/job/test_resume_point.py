@@ -278,7 +278,7 @@ def test_a_restart_before_any_training_has_lost_nothing():
     ("events", "expected"),
     [
         ([], "run the same command; the job will start over from step 1, unless the script loads an older checkpoint"),
-        ([saved(20, resumable=False)], "; the job will start over from step 1, unless the script loads /out/20.pt"),
+        ([saved(20, resumable=False)], "That would start over from step 1, unless the script loads /out/20.pt"),
         ([saved(20)], "run the same command to resume"),
     ],
 )

@@ -260,6 +260,21 @@ def test_a_distributed_checkpoint_is_named_by_its_folder(start):
     assert terms(attempt.train(2), "path") == [(str(Path.cwd() / "step-3"),)]
 
 
+@pytest.mark.parametrize(
+    ("names", "guess"),
+    [
+        (["--load_weights"], "--load_weights {checkpoint}"),
+        (["--checkpoint-dir", "--init-from"], "--init-from {checkpoint}"),
+        (["--save_checkpoint", "--output_weights", "--gradient_checkpointing", "--download"], ""),
+    ],
+)
+def test_an_option_that_may_load_a_save_is_suggested_but_never_filled_in(start, parse, names, guess):
+    start(1).train(3).save().train(2)
+    start(2)
+    assert parse(*((name, {}) for name in names)) is None
+    assert hooks.installed_tracker().handover.suggested_restart_args == guess
+
+
 @pytest.mark.parametrize(("folder", "value"), [("out", "out/model-4.pt"), ("step-{step}", "step-4")])
 def test_a_save_reports_the_value_that_a_restart_gets_for_the_placeholder(start, folder, value):
     Path("out").mkdir()

@@ -26,6 +26,7 @@ from zrun.restart.script_saves.latest import Checkpoint
 from zrun.restart.script_saves.options import conflicts
 from zrun.restart.script_saves.options.recognition import (
     find_option,
+    guess_option,
     is_unset,
     resume_options,
     spelling_of,
@@ -101,6 +102,8 @@ class _Filler:
             for resume_action in resume_options(parser):
                 if not is_unset(resume_action, namespace):
                     handover.option = Option(spelling_of(resume_action), is_set=True)
+            if not resume_options(parser) and (guess := guess_option(parser, namespace)) is not None:
+                handover.suggested_restart_args = suggest_arguments(guess)
         return action
 
     def _fill(self, parser: Any, namespace: Any, action: argparse.Action, saved_files: Iterable[Path]) -> None:

@@ -6,13 +6,13 @@ and is continued by repeating that command. `for_torchrun_form` rewrites a hint 
 
 from typing import Final
 
-from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command
+from zrun.core.resume_advice import OBSERVED, for_torchrun_form, repeat_command, same_command, spell_restart_args
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
 from zrun.decisions.job.recovery import outside_ranks
 from zrun.decisions.job.recovery.late_errors import find_unrepeated_incident
 from zrun.decisions.job.recovery.option_tries import leading_incident
-from zrun.decisions.job.recovery.resume_point import find_resume_point
+from zrun.decisions.job.recovery.resume_point import ResumePoint, find_resume_point
 from zrun.decisions.job.recovery.spoiled_training import find_unrecovered_incident
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.checkpoints import saved_view
@@ -23,6 +23,7 @@ _DESTROYED_HINT: Final = (
     "a fault has destroyed the script's only checkpoint while the script overwrote it; move that file away, and "
     "start over with `zrun launch --fresh`"
 )
+_UNUSED_SAVES: Final = frozenset({Obstacle.EXPORT, Obstacle.NO_KNOWN_WAY})
 
 
 def next_step(job: Job) -> str | None:
@@ -38,12 +39,15 @@ def next_step(job: Job) -> str | None:
     if outside_ranks.has_outside_ranks(job.attempts):
         return outside_ranks.HINT
 
-    # If the hint only says how to fix the failure, add how to continue from the checkpoint.
+    point = find_resume_point(job)
     says_how_to_continue = any(words in (hint or "") for words in ("zrun resume", "--resume=", "--fresh"))
+    if not says_how_to_continue and point is not None and (advice := _advise_restart_args(job, job.spec, point)):
+        return f"{hint.rstrip('.')}. After that, {advice}" if hint else advice
+
+    # If the hint only says how to fix the failure, add how to continue from the checkpoint.
     if hint and not says_how_to_continue and not job.spec.observe and saved_view(job) is not None:
         hint = f"{hint.rstrip('.')}; to continue after that, run `zrun resume {job.job}`"
 
-    point = find_resume_point(job)
     # The script has a save, but its last restart did not load it.
     if point is not None and point.obstacle is Obstacle.IGNORED and not hint:
         # A failed job's verdict has the advice in its row `resume`.
@@ -53,6 +57,30 @@ def next_step(job: Job) -> str | None:
     if job.spec.torchrun is not None:
         return _advise_command(job, job.spec, hint)
     return hint
+
+
+def _advise_restart_args(job: Job, spec: JobSpec, point: ResumePoint) -> str:
+    """Say that a plain resume would start over despite the script's save, and how to pass that. Otherwise return ""."""
+    if job.script_save is None or spec.restart.args or point.origin or point.has_failed_start:
+        return ""
+    guess = job.script_save.save.arguments
+    if point.obstacle not in _UNUSED_SAVES and not (guess and point.obstacle is Obstacle.IGNORED):
+        return ""
+
+    is_command = spec.torchrun is not None
+    outcome = "would start over from step 1"
+    if point.obstacle is not Obstacle.IGNORED:
+        outcome += f", unless the script loads {point.path} by itself"
+    if not guess:
+        command = repeat_command(job.job, spec.nodes_max) if is_command else f"run `zrun resume {job.job}`"
+        example = spell_restart_args("OPTION {checkpoint}", is_command=is_command)
+        return f"{command}. That {outcome}. If the script needs an option for that, add {example}"
+
+    arguments = spell_restart_args(guess, is_command=is_command)
+    remedy = f"set `{arguments}` in the job file, and run `zrun launch --resume={job.job} FILE`"
+    if is_command:
+        remedy = repeat_command(job.job, spec.nodes_max, f" {arguments}")
+    return f"a plain resume {outcome}. If it resumes with {guess.split()[0]}, which is a guess, {remedy}"
 
 
 def _advise_command(job: Job, spec: JobSpec, hint: str | None) -> str:

@@ -52,6 +52,22 @@ def resume_options(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     return usual or rarer or [option for option in vague if _RESUMES.search(help_of(option))]
 
 
+def guess_option(parser: argparse.ArgumentParser, namespace: Any) -> argparse.Action | None:
+    """Return the unset option that most likely takes a checkpoint to load. zrun never fills it in."""
+    options = [
+        action
+        for action in parser._actions  # noqa: SLF001 - no public list
+        if action.option_strings
+        and action.nargs != 0
+        and action.type not in (int, float, bool)
+        and action.choices is None
+        and is_unset(action, namespace)
+        and resume_names.LOADING.fullmatch(name_of(action))
+    ]
+    # `--checkpoint-dir` is more often the place to save to.
+    return min(options, key=lambda option: name_of(option).endswith(("dir", "folder")), default=None)
+
+
 def _is_mentioned(action: argparse.Action, parser: argparse.ArgumentParser, command_line: Sequence[str]) -> bool:
     """Whether the user has named the option, perhaps to turn it off. An alias, `--no-resume` and `--res` count too."""
     options = [option for option in parser._actions if option.option_strings]  # noqa: SLF001 - no public list

@@ -26,6 +26,8 @@ RARER: Final = re.compile(
 """Also matches names such as `do_resume`, `resume_model` and `continue_from`."""
 VAGUE: Final = re.compile(rf"(restore|load)(_({_PART}))*|(from_)?(checkpoint|ckpt)(_(path|file))?|continue|c|r")
 """Matches names such as `load_path` and `ckpt`, which may as well mean the initial weights or the place to save to."""
+LOADING: Final = re.compile(r"(?!.*(save|out))(.*_)?(load|restore|weights|checkpoint|ckpt|init_from)(_.*)?")
+"""Matches names such as `load_weights` and `init_from`. Such an option is only named to the user, as a guess."""
 
 _MENTIONS: Final = (
     re.compile(r"""["']--([\w-]+)["']"""),  # "--resume", as click and typer declare it
