@@ -11,6 +11,10 @@ from typing import Final
 
 OBSERVED: Final = "continue it as you would without zrun, which does not resume a run that it only observed"
 """The advice after `--observe` without a Session's checkpoints, where a resume would start the script from the top."""
+NO_RESUME_OPTION: Final = (
+    "zrun has found no resume option, and needs none if the script finds its checkpoint itself. "
+    "Otherwise see docs/reference/other-scripts.md, or add a Session."
+)
 TYPED: Final = "typed"
 """The key in a spec's `torchrun.options` of the command as the user gave it."""
 _LONGEST_COMMAND: Final = 200
@@ -112,7 +116,4 @@ def advise_on_unused_save(
             f"{restart_args}, with any setting that names the checkpoint; see docs/reference/other-scripts.md. "
             f"{_explain_placeholder(checkpoint)}"
         )
-    return (
-        "zrun has found no resume option, and needs none if the script finds its checkpoint itself. "
-        "Otherwise see docs/reference/other-scripts.md, or add a Session."
-    )
+    return NO_RESUME_OPTION

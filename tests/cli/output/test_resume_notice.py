@@ -1,6 +1,7 @@
 """The console says once where the job would resume, and again only if the kind of the answer changes."""
 
 from zrun.cli.output.resume_notice import ResumeNotice
+from zrun.core.resume_advice import NO_RESUME_OPTION
 from zrun.decisions.views.decoding import decode_status
 
 
@@ -67,6 +68,12 @@ def test_the_save_with_which_a_script_ends_gets_no_line():
 
 def test_a_restart_that_ignores_a_doubtful_save_is_no_change_of_kind():
     assert lines(*[status(9, "start", "no-known-way")] * 4, *[status(9, "start", "ignored")] * 4) == ["start"]
+
+
+def test_a_loop_that_may_find_its_own_checkpoint_gets_a_line_only_once_a_restart_has_not():
+    saved = [status(9, "start", "no-known-way", advice=NO_RESUME_OPTION)] * 30
+    assert lines(*saved) == []
+    assert len(lines(*saved, *[status(9, "start", "ignored", advice=NO_RESUME_OPTION)] * 4)) == 1
 
 
 def test_advice_is_given_once():

@@ -84,6 +84,8 @@ def find_attributes(trainer: Any) -> Attributes:
     # LoopState saves these, even if a subclass uses them.
     excluded_paths = {f"trainer.{name}" for name in COUNTERS}
     excluded_paths |= {f"trainer.state.{field.name}" for field in dataclasses.fields(trainer.state)}
+    # Trainer sets this before each step. A subclass that reads it, as TRL's do, does not make it the script's state.
+    excluded_paths.add("trainer.current_gradient_accumulation_steps")
     return Attributes(
         owners, known=excluded_objects, load_hooks=(*LOAD_METHODS, "_load_rng_state"), known_paths=excluded_paths
     )

@@ -301,6 +301,7 @@ class ReplacementKeeper:
         return True
 
     def _report(self, code: str, what: str, folder: Path | None = None) -> None:
-        """Tell the console now, and the verdict later. It is no risk to the resume, so it ends no strict job."""
+        """Tell the verdict, and of a loss also the console. It is no risk to the resume, so it ends no strict job."""
         self._rank.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=str(folder or ""))
-        self._rank.report_change(what)
+        if code == SAVE_NOT_KEPT:
+            self._rank.report_change(what)

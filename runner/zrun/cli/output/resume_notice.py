@@ -11,7 +11,7 @@ all. A snapshot survives the loss of its node only if it has a *mirror*, a copy 
 import re
 from typing import Final
 
-from zrun.core.resume_advice import pattern_of_advice
+from zrun.core.resume_advice import NO_RESUME_OPTION, pattern_of_advice
 from zrun.core.resume_point import Obstacle, ResumeKind
 from zrun.core.states import JobState
 from zrun.core.strings.formatting import format_duration
@@ -73,6 +73,11 @@ class ResumeNotice:
         # A script that has resumed in a way that zrun cannot follow, as under Ray, also saves in such a way.
         has_resumed_unseen = any(attempt.get("resumed_at_unknown_step") for attempt in status["attempts"])
         if has_resumed_unseen and point["obstacle"] == Obstacle.NO_CHECKPOINT:
+            return None
+
+        # A script that saves its whole state, and has no option to load it, most likely looks for it by itself.
+        if point["obstacle"] == Obstacle.NO_KNOWN_WAY and point["advice"] == NO_RESUME_OPTION:
+            self._latest_kind = None
             return None
 
         kind = _kind_of(point)
