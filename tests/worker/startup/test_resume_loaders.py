@@ -2,13 +2,21 @@
 
 import random
 from contextlib import contextmanager, nullcontext
-from itertools import islice
+from itertools import chain, islice
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    Dataset,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from zrun.core.ipc.settings import RankSettings
 from zrun.restart.script_saves import hooks as script_saves
@@ -78,6 +86,7 @@ def attempt(number, *, has_loaded=True, world_size=1, is_shared=True, **settings
     tracker = SimpleNamespace(paused=nullcontext, resumption=resumption, handover=handover)
     seeds = ResumeSeeds(rank, shares_torch_seed=lambda: True)
     if number > 1:
+        rank.shuffle_again = seeds._loaders.shuffle_again
         seeds._watch("torch", torch)
         seeds._watch_loaders(torch.utils.data)
     try:
@@ -139,3 +148,51 @@ def test_a_script_or_framework_that_is_in_charge_is_left_alone(act):
             act(rank)
             seen.append(first_batches(weighted()))
     assert seen[0] == seen[1]
+
+
+SHUFFLED = {
+    "shuffle": lambda: DataLoader(range(403), 4, shuffle=True),
+    "workers": lambda: DataLoader(range(403), 4, shuffle=True, num_workers=1),
+    "subset": lambda: DataLoader(range(SIZE), 4, sampler=SubsetRandomSampler(range(5, 408))),
+    "unbatched": lambda: DataLoader(range(403), None, shuffle=True, collate_fn=lambda index: torch.tensor([index])),
+}
+
+
+def read_pass(make_loader, number, taken=1, backward_passes=1, **options):
+    """Return a whole pass, in which the first update follows the `taken` batches."""
+    with attempt(number, **options) as rank:
+        iterator = iter(make_loader())
+        batches = list(islice(iterator, taken))
+        if number > 1:
+            rank.shuffle_again(backward_passes)
+        return [batch.tolist() for batch in (*batches, *iterator)]
+
+
+@pytest.mark.parametrize("kind", SHUFFLED)
+@pytest.mark.parametrize(("taken", "backward_passes"), [(1, 1), (2, 1), (8, 8)])
+def test_a_loop_that_has_skipped_nothing_gets_the_rest_in_a_new_order(kind, taken, backward_passes):
+    first, second, third = (read_pass(SHUFFLED[kind], number, taken, backward_passes) for number in (1, 2, 3))
+    assert first[12:30] != second[12:30] != third[12:30]
+    assert list(map(len, second)) == list(map(len, first))
+    assert sorted(chain(*second)) == sorted(chain(*first))
+
+
+@pytest.mark.parametrize("kind", SHUFFLED)
+def test_a_loop_that_skips_its_finished_batches_keeps_its_order(kind):
+    assert read_pass(SHUFFLED[kind], 2, taken=31) == read_pass(SHUFFLED[kind], 1)
+
+
+class SkippingBatchSampler(BatchSampler):
+    def __iter__(self):
+        yield from islice(super().__iter__(), 30, None)
+
+
+@pytest.mark.parametrize(
+    "make_loader",
+    [
+        lambda: DataLoader(range(403), batch_sampler=SkippingBatchSampler(RandomSampler(range(403)), 4, False)),
+        lambda: DataLoader(range(403), 4, shuffle=True, generator=torch.Generator()),
+    ],
+)
+def test_a_sampler_that_skips_or_has_its_own_generator_keeps_its_order(make_loader):
+    assert read_pass(make_loader, 2) == read_pass(make_loader, 1)

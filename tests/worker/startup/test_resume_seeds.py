@@ -14,7 +14,7 @@ from zrun.worker.startup.resume_seeds import ResumeSeeds
 @pytest.fixture
 def restored():
     set_up = SetUpSeeds(None)
-    rank = SimpleNamespace(part=lambda _: set_up, warn=pytest.fail, is_forked_child=False)
+    rank = SimpleNamespace(part=lambda _: set_up, warn=pytest.fail, attempt=2, is_forked_child=False)
     seeds = ResumeSeeds(rank, shares_torch_seed=lambda: False)
     seeds._watch("torch", torch)
     seeds._watch("random", random)

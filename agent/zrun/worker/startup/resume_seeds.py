@@ -59,6 +59,7 @@ class ResumeSeeds:
         self._guard = Guard("the seeding of a resume", rank.warn)
         self._patches: dict[str, patches.Patches] = {}
         self._states_read = ReadStates()
+        self._loaders = ResumeLoaders(rank.attempt, self._needs_new_samples, self._guard)
         self._is_over = False
 
     def install(self) -> None:
@@ -99,7 +100,7 @@ class ResumeSeeds:
             return
         if (hooks := patches.acquire(_LOADERS, module)) is not None:
             self._patches["torch.utils.data"] = hooks
-            ResumeLoaders(self._rank.attempt, self._needs_new_samples, self._guard).install(hooks)
+            self._loaders.install(hooks)
 
     def _needs_new_samples(self) -> bool:
         """Whether the script resumes by itself, and a pass that begins now would draw from zrun's first seed."""
@@ -138,6 +139,7 @@ class ResumeSeeds:
     def _before_update(self, _optimizer: object) -> None:
         may_load_later = False
         with self._guard:
+            self._loaders.shuffle_again(training_of(self._rank).protection_reporter.early_passes)
             tracker = script_saves.current()  # None under a Session, which restores the generators itself
             # A disabled guard may have missed a restore.
             if tracker is not None and not self._guard.disabled and not self._seed_if_resumed(tracker):

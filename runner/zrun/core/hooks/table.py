@@ -1633,7 +1633,7 @@ _ON_REQUEST: Final = (
         installer=None,
         without="a loader's first pass after such a resume repeats the random samples of the job's start",
         hooks=(
-            Hook("dataloader._BaseDataLoaderIter.__init__", "Gives the workers new seeds"),
+            Hook("dataloader._BaseDataLoaderIter.__init__", "Gives the workers new seeds, and notes a shuffled pass"),
             *_hooks("RandomSampler.__iter__ WeightedRandomSampler.__iter__", "Draws new samples with replacement"),
         ),
         needs=("resume-seeds",),
