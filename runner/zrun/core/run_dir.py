@@ -116,6 +116,11 @@ class RunFolder:
         return self.root / "start-seed.json"
 
     @property
+    def seeds_dir(self) -> Path:
+        """Empty files whose names say which attempt's seed an unseeded script keeps. The ranks write them."""
+        return self.root / "seeds"
+
+    @property
     def events(self) -> Path:
         return self.root / "events.jsonl"
 

@@ -9,7 +9,7 @@ The first of these applies:
 5. For srun's tasks, which begin as separate jobs, a seed that follows from their step. A line of a shell script gets
    that only if its WORLD_SIZE makes it a rank among the tasks.
 6. 0, if the other ranks are separate jobs, with which this one has nothing else in common.
-7. A seed that follows from the job's id.
+7. A seed that follows from the job's id, and from the attempt that restart_seeds.py has chosen.
 """
 
 from collections.abc import Iterator
@@ -43,6 +43,17 @@ class SeedChoice:
         self._configured_seed = int(env.get(env.SEED) or rank.settings.seed)
         self.job_sets_seed = bool(self._configured_seed or rank.settings.seed_explicit)
         self._seed = 0
+
+    @property
+    def may_renew(self) -> bool:
+        """Whether the seed is the job's own, so that nothing but its earlier attempts depends on it."""
+        settings = self._rank.settings
+        is_own = settings.has_own_seed and not (self.job_sets_seed or self._has_joined)
+        return is_own and settings.resume in {"auto", "never"} and not settings.capture_loop
+
+    def use_seed_of(self, attempt: int) -> None:
+        if attempt > 1:
+            self._own_seed = start_seed.derive(f"{env.get(env.JOB)}.{attempt}")
 
     def choose(self, *, is_for_api: bool) -> int:
         """Return the seed, and record it for the saves and for later attempts. Raises UnreadableError."""

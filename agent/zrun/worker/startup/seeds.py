@@ -1,7 +1,8 @@
 """Seeds the generators of Python, NumPy and torch, each as soon as it is imported. A script's own seeding wins.
 
 seed_choice.py chooses the run's *start seed*. It differs between runs, but the attempts of one run draw the same
-numbers, so a random data split survives a restart. resume_seeds.py keeps a resumed training from drawing them again.
+numbers, so a random data split survives a restart. resume_seeds.py keeps a resumed training from drawing them again,
+and restart_seeds.py a script that has not begun to train.
 
 There are two modes:
 
@@ -59,9 +60,15 @@ def seed_script(rank: RankContext, arguments: list[str], *, is_srun_task: bool =
     if choice.job_sets_seed or guard.wrap(imports_zrun)(arguments, sys.path):
         seeder = _Seeder(rank, number, choice.choose(is_for_api=True), is_for_api=True)
     else:
-        seeder = _Seeder(rank, number, choice.choose(is_for_api=False) + number, is_for_api=False)
         # `imports_zrun` only scans source files, so code that is loaded dynamically may still use the API.
         _on_api_use[:] = [lambda: seeder.switch(choice.choose(is_for_api=True))]
+        if choice.may_renew and env.get(env.RUN_DIR) and (rank.attempt > 1 or patches.is_on("restart-seeds")):
+            from zrun.worker.startup.restart_seeds import RestartSeeds
+
+            restart_seeds = RestartSeeds(rank)
+            choice.use_seed_of(restart_seeds.install())
+            _on_api_use.append(restart_seeds.end)
+        seeder = _Seeder(rank, number, choice.choose(is_for_api=False) + number, is_for_api=False)
 
     _on_first_group[:] = [seeder.follow_rank]
     rank.join_listeners += [pass_first_group, partial(_write_own_job, rank, job), choice.join]

@@ -36,6 +36,7 @@ _BY_MODULE: Final = {
         "RandomSampler.__iter__": "_",
         "WeightedRandomSampler.__iter__": "_",
         "dataloader._BaseDataLoaderIter.__init__": "_, loader, ...",
+        "dataloader._BaseDataLoaderIter.__next__": "_",
     },
     "torch.utils.data.dataloader": {
         "_BaseDataLoaderIter._next_index": "_",

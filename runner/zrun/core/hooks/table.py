@@ -1640,6 +1640,18 @@ _ON_REQUEST: Final = (
         layer=Layer.RESTART,
     ),
     Feature(
+        "restart-seeds",
+        modules=("torch.utils.data",),
+        installer=None,
+        without="a restart of an unseeded script that does not train, such as a sampler, draws the same numbers again",
+        hooks=_hooks(
+            "DataLoader.__iter__ dataloader._BaseDataLoaderIter.__next__",
+            "Keeps the order of a pass while the script's other numbers are new",
+        ),
+        needs=("resume-seeds", "backward-loss"),
+        layer=Layer.RESTART,
+    ),
+    Feature(
         "session-loader",
         modules=_LOADER,
         installer=None,
