@@ -31,12 +31,12 @@ def examine(rank: RankContext, error: BaseException) -> None:
 
     optimizers = optimizer_steps_of(rank).once_per_step_optimizers() or live_objects.optimizers()
     weights = list(live_objects.optimized_tensors(optimizers).values())
-    found = threading.Event()
-    search = threading.Thread(target=_search, args=(weights, found), name="zrun-nan-weights", daemon=True)
+    nan_seen = threading.Event()
+    search = threading.Thread(target=_search, args=(weights, nan_seen), name="zrun-nan-weights", daemon=True)
     with suppress(RuntimeError):  # the process has reached its limit on threads
         search.start()
         search.join(_LIMIT_S)
-    origin["has_nan_weights"] = found.is_set()
+    origin["has_nan_weights"] = nan_seen.is_set()
 
 
 def _may_follow_from_weights(rank: RankContext, error: BaseException, origin: dict[str, Any]) -> bool:
@@ -48,14 +48,14 @@ def _may_follow_from_weights(rank: RankContext, error: BaseException, origin: di
     return not any(isinstance(link, ZrunError | MemoryError) or device_error_code(str(link)) for link in chain)
 
 
-def _search(weights: list[Any], found: threading.Event) -> None:
+def _search(weights: list[Any], nan_seen: threading.Event) -> None:
     deadline = time.monotonic() + _LIMIT_S
     with suppress(RuntimeError):  # the device has failed
         for weight in weights:
             if time.monotonic() > deadline:
                 return
             if _has_nan(weight):
-                found.set()
+                nan_seen.set()
                 return
 
 

@@ -154,7 +154,7 @@ def _try_storage(action: Callable[[], object]) -> bool:
     return False
 
 
-class _Generator(NamedTuple):
+class _HostGenerator(NamedTuple):
     """One of the global generators on the host."""
 
     has_zruns_seed: Callable[[], bool]
@@ -193,20 +193,21 @@ class _PassNumbers:
         training = training_of(self._rank)
         return training.uses_framework or training.is_in_fit or self._rank.is_forked_child
 
-    def _find_generators(self) -> dict[str, _Generator]:
+    def _find_generators(self) -> dict[str, _HostGenerator]:
         """Return those that the script has neither seeded nor restored."""
         set_up = self._set_up
         torch = sys.modules["torch"]
         host = torch.default_generator
         generators = {
-            "random": _Generator(set_up.has_python_seed, random.getstate, random.setstate, random.seed),
-            "torch": _Generator(
+            "random": _HostGenerator(set_up.has_python_seed, random.getstate, random.setstate, random.seed),
+            "torch": _HostGenerator(
                 partial(set_up.has_torch_seed, host), host.get_state, host.set_state, torch.manual_seed
             ),
         }
-        if (numpy := sys.modules.get("numpy.random")) is not None:
+        # NumPy imports this lazily. If that came only after the pass has begun, it would keep the set-up's seed.
+        if (numpy := getattr(sys.modules.get("numpy"), "random", None)) is not None:
             has_seed = partial(set_up.has_numpy_seed, numpy)
-            generators["numpy.random"] = _Generator(has_seed, numpy.get_state, numpy.set_state, numpy.seed)
+            generators["numpy.random"] = _HostGenerator(has_seed, numpy.get_state, numpy.set_state, numpy.seed)
 
         self._left_to_script |= set_up.restored
         for name in generators.keys() - self._left_to_script:
@@ -214,7 +215,7 @@ class _PassNumbers:
                 self._left_to_script.add(name)
         return {name: generator for name, generator in generators.items() if name not in self._left_to_script}
 
-    def _swap(self, name: str, generator: _Generator) -> None:
+    def _swap(self, name: str, generator: _HostGenerator) -> None:
         seed = self._set_up.seeds[name]
         unused = self._unused.get(name)
         self._unused[name] = (seed, generator.get_state())
