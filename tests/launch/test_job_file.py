@@ -11,9 +11,12 @@ from tests.support.input_record import record_sources
 
 from zrun.cli.commands.running import launch as launch_command
 from zrun.cli.main import main
+from zrun.core import env
 from zrun.core.errors import Exit
+from zrun.core.strings.credentials import PREFIX
 from zrun.formats import other_runs
-from zrun.launch.start import embedded
+from zrun.launch.start import credentials, embedded
+from zrun.spec.job import spec_from_dict
 
 __all__ = ["fake_slurm"]
 
@@ -252,3 +255,57 @@ def test_resume_by_name_takes_the_only_run_and_starts_none(project):
     run = project.launch("-- --lr 0.1", state="STOPPED")
     assert project.launch("--resume=sweep -- --lr 0.2") == run
     assert "`--lr 0.2` in place of `--lr 0.1`" in project.said
+
+
+WITH_CREDENTIALS = """
+name: sweep
+# --hub_token old-private
+run: >
+  train.py {word} --hub_token
+  {token}-private --password 'a b-private'
+env:
+  WANDB_API_KEY: key-private
+  DB_PASSWORD: "with \\"escapes\\"-private"
+restart: {{args: [--api-key, listed-private]}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("edit", "has_state", "expected", "said"),
+    [
+        (("first", "one"), False, ("first", "one"), ""),
+        (("second", "two"), True, ("first", "one"), "as it was then"),
+        (("second", "one"), False, ("first", "one"), "as it was then"),
+        (("second", "two"), False, ("second", "two"), "as it is now"),
+    ],
+)
+def test_the_copy_for_a_requeue_has_no_credential(
+    project, fake_slurm, monkeypatch, tmp_path, edit, has_state, expected, said
+):
+    def leave_shell():
+        env.set_or_unset({name: None for name in env.snapshot() if name.startswith(PREFIX)})
+
+    def launch(word, token):
+        Path("job.yaml").write_text(WITH_CREDENTIALS.format(word=word, token=token))
+        try:
+            run = project.launch()
+            spec = credentials.supply(spec_from_dict(json.loads(run.spec_json.read_text())))
+        finally:
+            leave_shell()
+        assert [path.name for path in run.root.rglob("*") if path.is_file() and b"-private" in path.read_bytes()] == []
+        return run, spec
+
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_CLUSTER_NAME", "here")
+    monkeypatch.setattr("zrun.launch.slurm_runs._may_be_generated", lambda _: False)
+    run, first_spec = launch("first", "one")
+    assert (run.root / "slurm-job-file.json").exists()
+
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    if not has_state:
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "of-a-new-container"))
+    requeued, spec = launch(*edit)
+    assert requeued == run
+    assert spec.run == ["train.py", expected[0], "--hub_token", f"{expected[1]}-private", "--password", "a b-private"]
+    assert (spec.env, spec.restart.args) == (first_spec.env, first_spec.restart.args)
+    assert said in project.said if said else "has changed" not in project.said

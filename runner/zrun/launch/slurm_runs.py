@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zrun.client import slurm_commands, slurm_queue, slurm_record
+from zrun.client import credential_store, slurm_commands, slurm_queue, slurm_record
 from zrun.client.slurm_record import SlurmRecord, Submission
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
@@ -29,6 +29,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.supervisor import slurm_job
+from zrun.spec import file_credentials
 from zrun.spec.job import JobSpec
 
 _JOB_FILE: Final = "slurm-job-file.json"
@@ -140,7 +141,9 @@ def _write_record(folder: RunFolder, submission: Submission | None, scontrol_fie
 
 def keep_job_file(folder: RunFolder, file: Path, text: str) -> None:
     """Keep the text for the next allocation, because a user's own batch script has only the file's path."""
-    kept = {"job": slurm_commands.enclosing_job(), "file": str(file), "text": text}
+    hidden_text, values = file_credentials.hide(text)
+    credential_store.keep(folder.job, values)
+    kept = {"job": slurm_commands.enclosing_job(), "file": str(file), "text": hidden_text}
     atomic_files.write_json(folder.root / _JOB_FILE, stamp(kept))
 
 
@@ -148,7 +151,7 @@ def find_job_file(runs_dir: Path, file: Path) -> str | None:
     """After a requeue, return the text that the job file had when this Slurm job first read it.
 
     Return None if the file is to be read anew: no text was kept, the job's runs have kept different texts, or the batch
-    script may have just written the file.
+    script may have just written the file. The text has references in place of its secrets and credentials.
     """
     texts = set()
     for folder in _own_runs(runs_dir):

@@ -13,6 +13,7 @@ with its line. One table of fields then drives the reading, the writing, the JSO
     run_translation.py has launchers/ turn a launcher's options in `run` into fields
     host_check.py      checks that the script and the interpreter exist on this machine
     secret_values.py   keeps the values of secrets out of the result
+    file_credentials.py keeps credentials out of a stored copy of the text
     effects.py         finds the fields that act only on some kinds of script
     identity/          says when two commands are the same
     write.py           writes a job file; from_command.py makes one from a command line

@@ -111,6 +111,11 @@ def reveal(text: str, values: Mapping[str, str]) -> str:
     return REFERENCE.sub(lambda match: values.get(match[1], match[0]), text)
 
 
+def name_for(label: str, value: str) -> str:
+    digest = hashlib.sha256(value.encode("utf-8", "backslashreplace")).hexdigest()[:8]
+    return PREFIX + "_".join([*re.findall("[A-Za-z0-9]+", label), digest]).upper()
+
+
 def label_of(name: str) -> str:
     """Return `HUB_TOKEN` for `ZRUN_CREDENTIAL_HUB_TOKEN_5F1C09AB`."""
     return name.removeprefix(PREFIX).rpartition("_")[0]
@@ -133,7 +138,6 @@ def _is_named_credential(name: str, value: str) -> bool:
 
 
 def _refer(label: str, value: str, values: dict[str, str]) -> str:
-    digest = hashlib.sha256(value.encode("utf-8", "backslashreplace")).hexdigest()[:8]
-    name = PREFIX + "_".join([*re.findall("[A-Za-z0-9]+", label), digest]).upper()
+    name = name_for(label, value)
     values[name] = value
     return reference_to(name)

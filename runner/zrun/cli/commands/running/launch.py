@@ -35,7 +35,7 @@ from zrun.cli.launcher.task_job import JoinListener
 from zrun.cli.options import FILE, FOLDER, allow_changed_option, json_option
 from zrun.cli.output import console
 from zrun.cli.output.rank_output import LocalRanks
-from zrun.client import slurm_record, unlisted_runs
+from zrun.client import credential_store, slurm_record, unlisted_runs
 from zrun.client.lookup import Target
 from zrun.client.runs_folder import default_runs_folder, sharing_notice
 from zrun.client.stored import read_state
@@ -58,6 +58,7 @@ from zrun.launch.streams.layout import Layout
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.task_signals import TaskSignals
+from zrun.spec import file_credentials
 from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.load import read_source
@@ -307,11 +308,23 @@ def _find_earlier_text(file: Path, run_dir: Path | None) -> str | None:
         return None
 
     text = slurm_runs.find_job_file(run_dir or default_runs_folder(file.absolute().parent), file.absolute())
+    if text is None:
+        return None
+    current_text = ""
     with suppress(SpecError):  # the file may be gone
-        if text is not None and resolve_secret_references(text, env.snapshot()) == read_source(file).text:
-            return None
-    if text is not None:
-        console.say(f"zrun: {file} has changed since Slurm job {allocation.id} began, which runs it as it was then")
+        current_text = read_source(file).text
+
+    change = f"{file} has changed since Slurm job {allocation.id} began"
+    names = file_credentials.list_names(text)
+    # In a new container, or without a writable home, only the file itself has the values.
+    values = credential_store.find(names) | file_credentials.hide(current_text)[1]
+    if not values.keys() >= set(names):
+        console.say(f"zrun: warning: {change}, which runs it as it is now: its earlier credential is not kept here")
+        return None
+    text = file_credentials.reveal(text, values)
+    if current_text in (text, resolve_secret_references(text, env.snapshot())):
+        return None
+    console.say(f"zrun: {change}, which runs it as it was then")
     return text
 
 
