@@ -9,9 +9,9 @@ from zrun.core.ipc.settings import RankSettings
 
 @pytest.fixture
 def declare(monkeypatch):
-    def declare(value):
-        monkeypatch.setenv(env.SETTINGS, RankSettings(secrets=["WORD"]).to_json())
-        monkeypatch.setenv("WORD", value)
+    def declare(value, name="WORD"):
+        monkeypatch.setenv(env.SETTINGS, RankSettings(secrets=[name]).to_json())
+        monkeypatch.setenv(name, value)
         declared_secrets.cache_clear()
 
     yield declare

@@ -25,6 +25,7 @@ from zrun.core import env
 from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.split_runs import locate_for_writing
+from zrun.core.strings.credentials import PREFIX as CREDENTIAL_PREFIX
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.wire.order import LaunchPlan
 
@@ -51,16 +52,18 @@ def environment(
     1. Defaults: PYTHONHASHSEED, the network interface for Gloo and NCCL, and the path for flight recorder dumps.
     2. `submitted`, the submitter's environment, as `_inherit` filters it.
     3. `spec.env`, without what would contradict zrun's launch, such as RANK, ZRUN_* and TORCHELASTIC_*.
-    4. The declared secrets.
+    4. The secrets. They include the credentials of the job's command, which a rank must keep out of its saves.
     5. zrun's own variables. PYTHONPATH and LD_PRELOAD are only extended.
     """
     variables, dropped_from_submitter = _inherit(spec, plan, paths.job, submitted)
     # `asked` keeps MPI's tuning options, such as OMPI_MCA_*, because the job has set them explicitly.
     job_variables, dropped_from_spec = env.without_launcher_variables(spec.env, asked=True)
-    variables |= {**job_variables, **env.without_zrun_variables(secrets)}
+    credentials = {name: value for name, value in secrets.items() if name.startswith(CREDENTIAL_PREFIX)}
+    variables |= {**job_variables, **env.without_zrun_variables(secrets), **credentials}
 
     _configure_python(variables, spec, job_sets_path="PYTHONPATH" in job_variables)
     variables |= _attempt_variables(spec, plan, paths)
+    variables[env.SETTINGS] = settings(spec, plan, credentials).to_json()
     variables |= _gpu_variables(spec, plan, submitted)
     if not spec.observe:  # a job that is only watched keeps Python's random hash seed
         variables.setdefault("PYTHONHASHSEED", str(spec.seed % 2**32))  # sets keep their order across attempts
@@ -111,7 +114,7 @@ def _gpu_variables(spec: JobSpec, plan: LaunchPlan, submitted: Mapping[str, str]
 
 
 def _attempt_variables(spec: JobSpec, plan: LaunchPlan, paths: AttemptPaths) -> dict[str, str]:
-    """Return the variables that tell a rank its job, its attempt, its directories and its settings."""
+    """Return the variables that tell a rank its job, its attempt and its directories."""
     checkpoints = locate_for_writing(spec.checkpoint.dir, paths.folder.root)
     return {
         env.JOB: str(paths.job),
@@ -125,7 +128,6 @@ def _attempt_variables(spec: JobSpec, plan: LaunchPlan, paths: AttemptPaths) -> 
         env.ATTEMPT_DIR: str(paths.attempt_dir),
         env.SPOOL_DIR: str(paths.spool_dir),
         env.MARK: paths.mark,
-        env.SETTINGS: settings(spec, plan).to_json(),
     }
 
 

@@ -1,5 +1,7 @@
 """Selects the settings that a rank gets, as JSON in its environment."""
 
+from collections.abc import Iterable
+
 from zrun.core.batches.bad_samples import batches_among, samples_among
 from zrun.core.ipc.settings import RankSettings
 from zrun.decisions.hang.collective_timeout import longest_wait_s
@@ -9,7 +11,7 @@ from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
 
-def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
+def settings(spec: JobSpec, plan: LaunchPlan, credential_names: Iterable[str] = ()) -> RankSettings:
     """Return the part of the spec and the plan that zrun's code in a rank needs."""
     keep = spec.checkpoint.keep
     checkpoint = spec.checkpoint
@@ -54,7 +56,7 @@ def settings(spec: JobSpec, plan: LaunchPlan) -> RankSettings:
         disable_hooks=list(spec.disable_hooks),
         torchrun_form=spec.torchrun is not None,
         limited_fields=limited_entries(spec),
-        secrets=list(spec.secrets),
+        secrets=[*spec.secrets, *credential_names],
         has_outside_ranks=plan.has_outside_ranks,
         requested_attempt=plan.requested_attempt,
         late_error=list(plan.late_error or ()),
