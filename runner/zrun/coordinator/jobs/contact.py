@@ -8,7 +8,6 @@ from typing import Final
 from zrun.coordinator.jobs.live_node import report_age_s
 from zrun.coordinator.nodes.table import NodeTable
 from zrun.core.states import JobState
-from zrun.decisions.job.recovery.faults import is_waiting_for
 from zrun.decisions.job.state import Job
 from zrun.decisions.views.schema import NoContact
 from zrun.decisions.views.standstill import Standstill
@@ -42,5 +41,5 @@ def find_no_contact(job: Job, table: NodeTable, standstill: Standstill, now: flo
         "nodes": names[:_MOST_NAMED],
         "nodes_total": len(names),
         "for_s": round(min(ages_s), 1) if ages_s else None,
-        "lease_expired": any(job.nodes[name].silent or is_waiting_for(job, name) for name in names),
+        "lease_expired": any(job.nodes[name].silent or name == job.awaited_node for name in names),
     }

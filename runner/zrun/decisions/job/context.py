@@ -56,10 +56,11 @@ class EventContext:
         job.stage_missed_s = 0.0
         job.stage_since = self.now
 
-    def set_reason(self, reason: str, code: ReasonCode | None = None) -> None:
+    def set_reason(self, reason: str, code: ReasonCode | None = None, *, awaited_node: str = "") -> None:
         """Change the job's reason without changing its stage."""
         self.job.reason = reason
         self.job.reason_code = code
+        self.job.awaited_node = awaited_node
 
     def record(self, what: str, /, **fields: Any) -> None:
         """Have a line added to the job's events.jsonl."""

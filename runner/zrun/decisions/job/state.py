@@ -661,6 +661,8 @@ class Job:
     """What that clock has missed since `stage_since`."""
     reason: str = "not submitted yet"
     reason_code: ReasonCode | None = None
+    awaited_node: str = ""
+    """The silent node whose absence `reason` explains. Unlike `Member.silent`, it outlasts a coordinator's restart."""
 
     # How it was submitted or resumed.
     spec: JobSpec | None = None

@@ -27,7 +27,7 @@ from zrun.decisions.job.incidents.evidence import (
     settle_sooner,
 )
 from zrun.decisions.job.membership.nodes import is_extended, is_lost, is_member
-from zrun.decisions.job.state import AttemptRecord, Job, Member
+from zrun.decisions.job.state import AttemptRecord, Member
 from zrun.decisions.transitions import ACTIVE_STAGES, LEAVING, TRAINING, Stage
 from zrun.wire.blocks import NO_BLOCKS
 from zrun.wire.order import End
@@ -189,22 +189,11 @@ def _explain_wait(context: EventContext, node: Member) -> None:
     are_all_nodes_silent = node.excused
     if not are_all_nodes_silent and is_extended(context.job, node):
         # Other nodes report collectives, which need this node's ranks too. That has *extended* its lease.
-        context.set_reason(f"{_no_contact(node.name)} its ranks may still be training, so zrun is waiting")
+        why = "its ranks may still be training, so zrun is waiting"
     else:
         # No node can tell: all are silent, as behind a failed switch, or this is the job's only one.
-        context.set_reason(
-            f"{_no_contact(node.name)} its workers may be alive, so zrun is waiting for its agent (restart.fence: "
-            "confirm)"
-        )
-
-
-def _no_contact(node: str) -> str:
-    return f"no contact with {node};"
-
-
-def is_waiting_for(job: Job, node: str) -> bool:
-    """Whether the job's reason explains a wait for this node. Unlike `silent`, it outlasts a coordinator's restart."""
-    return job.reason.startswith(_no_contact(node))
+        why = "its workers may be alive, so zrun is waiting for its agent (restart.fence: confirm)"
+    context.set_reason(f"no contact with {node.name}; {why}", awaited_node=node.name)
 
 
 def handle_leases_extended(context: EventContext, event: LeasesExtended) -> None:
