@@ -174,9 +174,13 @@ def _from_coordinator(
         "rank": ",".join(map(str, sorted(wanted.ranks))) if wanted.ranks else None,
         "grep": wanted.grep.pattern if wanted.grep else None,
     }
+    options: dict[str, str] = {}
+    if first_error:
+        options["first_error"] = "true"
+    if follow:
+        options["follow"] = "true"
     only_attempt = _number(attempt)
     with target.client(timeout_s=30.0) as client:
-        options = {"first_error": "true" if first_error else None, "follow": "true" if follow else None}
         request = partial(client.read, target.job, "logs", attempt=only_attempt or attempt, **filters, **options)
         if tail or first_error:
             answer = _last_lines(request, tail or MAX_REMOTE_LINES)
