@@ -4,8 +4,9 @@ import re
 import signal
 
 import pytest
+from msgspec import structs
 from playwright.sync_api import expect
-from tests.coordinator.conftest import eventually
+from tests.coordinator.conftest import SHORT_LEASE, eventually
 from tests.dashboard.stage import ActedNode, Show, spec_of, submit
 
 from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
@@ -151,3 +152,21 @@ def test_a_viewer_gets_no_buttons(show, open_page):
     viewer.goto(f"{show.served.address}/{NODES}")
     expect(viewer.locator(".cluster tbody tr")).to_have_count(2)
     expect(viewer.locator(".cluster button")).to_have_count(0)
+
+
+def test_a_job_counts_a_dead_node_after_the_coordinators_restart(open_page, monkeypatch, request):
+    spec = structs.replace(spec_of(nodes=2, ranks=4), restart=SHORT_LEASE)
+    monkeypatch.setattr("tests.dashboard.stage.spec_of", lambda **_: spec)
+    show = request.getfixturevalue("own_show")
+    show.nodes[1].stop()
+    page = open_page(show, NODES)
+    expect(row(page, "n1")).to_contain_text("its connection ended")
+    eventually(lambda: "no contact with n1" in show.now()["reason"], "the end of n1's lease")
+    port = show.served.port
+    show.served.kill()
+    show.served.start(port)
+    expect(row(page, "n1")).to_contain_text("no report since the coordinator started")
+    later = submit(show.served, spec_of("t5", nodes=2, ranks=4), show.runs / "t5-0001")
+    page.goto(f"{show.served.address}/#/{later}")
+    expect(page.locator(".reason")).to_contain_text("n1 is unreachable")
+    expect(page.locator(".reason")).not_to_contain_text("has only")

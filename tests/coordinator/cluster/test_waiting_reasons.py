@@ -3,6 +3,7 @@
 import pytest
 from tests.simulation.shared import SimulatedCluster
 
+from zrun.coordinator.nodes.conditions import known_nodes
 from zrun.decisions.events import NodeDrained, NodeStruck
 from zrun.spec.job import Placement
 
@@ -35,6 +36,19 @@ def test_a_job_names_its_lost_node_once(sim, noticed):
     sim.passes(3.0)
     sim.nodes["n2"].dies(noticed=noticed)
     assert reason(sim, job) == "waiting for 1 more node (1 of 2 ready): n2 is unreachable"
+
+
+@pytest.mark.parametrize("down_s", [0.0, 15.0])
+def test_a_lost_node_still_counts_after_the_coordinators_restart(sim, down_s):
+    job = sim.submit("toy", 2)
+    sim.passes(3.0)
+    sim.nodes["n2"].dies()
+    sim.passes(down_s)
+    for _ in range(3):
+        sim.coordinator_begins()
+        sim.passes(30.0)
+        assert sim.cluster.jobs[job.id].state.reason == "waiting for 1 more node (1 of 2 ready): n2 is unreachable"
+        assert known_nodes(sim.cluster) == {"n1", "n2"}
 
 
 def test_drained_and_quarantined_nodes_are_named(sim):

@@ -18,7 +18,7 @@ from zrun.coordinator.api.responses import ClusterNode, ClusterNodeList, JoinTok
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.commands import ConflictError
-from zrun.coordinator.nodes.conditions import Condition, find_condition, time_since_report_s
+from zrun.coordinator.nodes.conditions import Condition, find_condition, known_nodes, time_since_report_s
 from zrun.coordinator.server.auth import GRANT
 from zrun.core.auth.tokens import Scope
 from zrun.core.errors import NotFoundError
@@ -43,7 +43,7 @@ def nodes_router(cluster: Cluster, admission: Admission) -> APIRouter:
         """List nodes. `state` is ok, closed (not schedulable; see `reason`) or away (disconnected)."""
         grant = request.scope.get(GRANT)
         return {
-            "nodes": [_describe_node(cluster, node) for node in sorted(_known_nodes(cluster))],
+            "nodes": [_describe_node(cluster, node) for node in sorted(known_nodes(cluster))],
             "may_drain": cluster.scheduler.is_multi_job and grant is not None and grant.scope is Scope.ADMIN,
         }
 
@@ -89,15 +89,8 @@ def lease_router(cluster: Cluster) -> APIRouter:
     return router
 
 
-def _known_nodes(cluster: ClusterState) -> set[str]:
-    """A node that is drained or has a job stays known while its agent is off, even to a restarted coordinator."""
-    unfinished = cluster.unfinished_jobs.keys()
-    with_jobs = {node for node, jobs in cluster.jobs_by_node.items() if not unfinished.isdisjoint(jobs)}
-    return cluster.node_table.nodes.keys() | cluster.node_registry.drained | with_jobs
-
-
 def _require_known(cluster: ClusterState, node: str) -> None:
-    if node not in _known_nodes(cluster):
+    if node not in known_nodes(cluster):
         raise NotFoundError(f"no node {node[:80]!r} on this coordinator", "`zrun ls --nodes` lists all nodes")
 
 

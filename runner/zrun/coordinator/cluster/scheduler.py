@@ -11,7 +11,7 @@ from typing import Final
 
 from zrun.coordinator.cluster.state import ClusterState
 from zrun.coordinator.jobs.record import JobRecord
-from zrun.coordinator.nodes.conditions import Condition, find_fault
+from zrun.coordinator.nodes.conditions import Condition, find_fault, known_nodes
 from zrun.coordinator.nodes.eligibility import absence_reason
 from zrun.coordinator.nodes.table import NodeEntry
 from zrun.core.strings.formatting import format_list
@@ -83,25 +83,25 @@ class Scheduler:
             self._paused_until = now + PAUSE_FACTOR * (now - began) if is_large else 0.0
 
     def _allocate(self, requests: list[ResourceRequest]) -> dict[str, JobAllocation]:
-        nodes = self._cluster.node_table.nodes
         capacities = self._capacities()
         all_requests = [*self._requests_of_finished_jobs(), *requests]
         if not self.is_multi_job:  # the job itself knows all its nodes, and says which it lacks
             return allocate(capacities, all_requests)
 
-        absent_nodes = sorted(nodes.keys() - {capacity.node for capacity in capacities})
+        nodes = known_nodes(self._cluster)
+        absent_nodes = sorted(nodes - {capacity.node for capacity in capacities})
         allocations = allocate(capacities, all_requests, absent_nodes)
         for request in requests:
-            if request.is_waiting_for_nodes and (unknown := self._describe_unknown_nodes(request)):
+            if request.is_waiting_for_nodes and (unknown := self._describe_unknown_nodes(request, nodes)):
                 allocation = allocations[request.job]
                 allocations[request.job] = replace(allocation, why="; ".join(filter(None, [unknown, allocation.why])))
         return allocations
 
-    def _describe_unknown_nodes(self, request: ResourceRequest) -> str:
-        """Say so if the job needs nodes that have not joined the cluster."""
-        nodes = self._cluster.node_table.nodes
+    def _describe_unknown_nodes(self, request: ResourceRequest, nodes: set[str]) -> str:
+        """Say so if the job needs other nodes than these, which the cluster knows."""
         if hosts := self._cluster.unfinished_jobs[request.job].spec.placement.hosts:
-            labelled_hosts = {entry.report.labels.get(HOST) for entry in nodes.values() if entry.report is not None}
+            entries = self._cluster.node_table.nodes.values()
+            labelled_hosts = {entry.report.labels.get(HOST) for entry in entries if entry.report is not None}
             missing = [host for host in hosts if host not in nodes and host not in labelled_hosts]
             if len(hosts) - len(missing) < request.min_nodes and missing:
                 return f"no agent has joined from {format_list(missing, 3)}"
@@ -132,7 +132,9 @@ class Scheduler:
 
     def _exclusion_reason(self, job: JobRecord, node: str) -> str:
         """Return why this job cannot use the node, or an empty string."""
-        node_entry = self._cluster.node_table.nodes[node]
+        node_entry = self._cluster.node_table.nodes.get(node)
+        if node_entry is None:  # it had gone before this coordinator started, so only its absence is known
+            return ""
         member = job.state.nodes.get(node)
         # The job's complaints about a node hold only until its agent restarts, which changes `boot`.
         if member is not None and member.unfit and member.boot == node_entry.boot:

@@ -19,6 +19,13 @@ class Condition(StrEnum):
     DRAINED = "drained"
 
 
+def known_nodes(cluster: ClusterState) -> set[str]:
+    """A node that is drained or has a job stays known while its agent is off, even to a restarted coordinator."""
+    unfinished = cluster.unfinished_jobs.keys()
+    with_jobs = {node for node, jobs in cluster.jobs_by_node.items() if not unfinished.isdisjoint(jobs)}
+    return cluster.node_table.nodes.keys() | cluster.node_registry.drained | with_jobs
+
+
 def find_condition(cluster: ClusterState, node: str) -> tuple[Condition, str]:
     """Return the node's condition with its reason, which is empty if the node is OK."""
     condition, reason = find_fault(cluster, node)
