@@ -14,10 +14,11 @@ def sample_charts(cluster: Cluster, job: JobRecord) -> None:
     report = node_entry.job(job.id) if node_entry else None
     now = cluster.clock.now()
 
-    if report is None or current is None or report.attempt != current.number:
+    if node_entry is None or report is None or current is None or report.attempt != current.number:
         job.chart_series.sample(now, job.state.attempt, b"")  # this attempt has no heartbeats yet
     else:
-        job.chart_series.sample(now, job.state.attempt, report.rows, report.accounts)
+        seen_at = node_entry.news_at(cluster.silence_clock.now, now)
+        job.chart_series.sample(seen_at, job.state.attempt, report.rows, report.accounts)
         if job.state.stage is Stage.RUNNING:
             has_stood_still = job.state.attempt in job.views.standstill_watch.latest.stalled
             is_stalled = has_stood_still or job.event_summary.suspected is not None

@@ -275,7 +275,9 @@ def handle_frame(cluster: Cluster, link: Link, frame: bytes) -> None:
             for data in message.charts:
                 job = cluster.jobs.get(data.job)
                 if job is not None and link.node in job.state.nodes:
-                    job.chart_series.add_reported(cluster.clock.now(), data)
+                    node_entry = cluster.node_table.nodes[link.node]
+                    sent_at = node_entry.news_at(cluster.silence_clock.now, cluster.clock.now())
+                    job.chart_series.add_reported(sent_at, data)
         case Secrets():
             _take_secrets(cluster, link, message)
         case Examined():

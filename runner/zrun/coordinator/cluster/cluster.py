@@ -164,6 +164,7 @@ class Cluster(ClusterState):
             # The beat is stale, or no full report has come before it.
             return
         link.report_count += 1
+        node_entry.date_report(beat.at)
 
         # Of the node's health, a beat can change only the skew of its clock.
         if not eligibility.is_clock_synced(node_entry, beat.at, self.wall_clock()):

@@ -8,6 +8,7 @@ import contextlib
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
 from zrun.core.ipc.group_position import GroupPosition, unpack_positions
 from zrun.core.ipc.rows import ROW, RankRow, count_completed, unpack_rows
@@ -15,6 +16,10 @@ from zrun.decisions.views.ranks import NodeRows, Pace, pace
 from zrun.wire.beats import apply_beat, rows_in, unpack
 from zrun.wire.report import JobReport, NodeReport, Vitals
 from zrun.wire.usage import NodeUsage
+
+_REPORT_INTERVAL_S: Final = 1.0
+_FASTEST_CLOCK: Final = 1.01
+"""How much faster the machine clock may run than a node's. With this margin, an error in `sent_at` dies out."""
 
 
 @dataclass(slots=True)
@@ -41,6 +46,10 @@ class NodeEntry:
     """When the latest report arrived, on the *silence clock*, which leaves out the coordinator's own stalls."""
     reported_at_machine_time: float
     """The same moment on the *machine clock*, which the jobs' state machines use."""
+    sent_at: float = math.inf
+    """When that report was sent, on the machine clock. It may have waited in our socket while this process stalled."""
+    sent_at_node_time: float = math.inf
+    """The same moment on the node's clock, which may be skewed."""
     joined_at: float = -math.inf
     """When a node that the coordinator did not know first connected, on the silence clock."""
     connected: bool = True
@@ -93,6 +102,17 @@ class NodeEntry:
         self.report_serial = serial
         self._beat = beat
         self._cache = None
+
+    def date_report(self, node_time: float) -> None:
+        """Set `sent_at` for the report or beat that has just been stored. Only differences of node times count."""
+        interval_s = node_time - self.sent_at_node_time
+        expected_at = self.sent_at + _FASTEST_CLOCK * interval_s if interval_s > 0 else math.inf
+        self.sent_at = min(self.reported_at_machine_time, expected_at)
+        self.sent_at_node_time = node_time
+
+    def news_at(self, silence_time: float, machine_time: float) -> float:
+        """Return the machine time of the node's latest news. That is now, unless a backlog is still being read."""
+        return min(machine_time, self.sent_at + _REPORT_INTERVAL_S + silence_time - self.reported_at)
 
     def for_restarted_agent(self, boot: str, silence_time: float, machine_time: float) -> "NodeEntry":
         """Return an entry for the agent's next incarnation, preserving the last rank rows."""
@@ -229,6 +249,7 @@ class NodeTable:
         node_entry.replace_report(report)
         node_entry.reported_at = silence_time
         node_entry.reported_at_machine_time = machine_time
+        node_entry.date_report(report.at)
         node_entry.is_declared_silent = False
         return node_entry
 
