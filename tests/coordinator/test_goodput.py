@@ -8,7 +8,9 @@ from msgspec import structs
 from tests.simulation.shared import SimulatedCluster, rows
 
 from zrun.core.diagnosis.failure import Failure, FailureKind
+from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import pack_rows, unpack_rows
+from zrun.core.ipc.time_account import Account, Part, pack_accounts
 from zrun.decisions.events import CheckpointCommitted, RankEnded, Submitted
 from zrun.decisions.views.goodput import goodput, time_by_cause
 from zrun.decisions.views.standstill import EVERY_S, SHORTEST_S
@@ -29,6 +31,8 @@ class Run:
         self.step = 5
         self.stepped_unix = sim.wall
         self.ended_unix = None
+        self.phase = Phase.STEP
+        self.accounts = b""
         sim.passes(8.0)
 
     @property
@@ -53,7 +57,8 @@ class Run:
 
     def set_row(self):
         row = replace(unpack_rows(rows(self.step, 0))[0], progress_age_s=self.sim.wall - self.stepped_unix)
-        self.node.says[self.id] = {"rows": pack_rows([row])} if self.id in self.node.plans else {}
+        says = {"rows": pack_rows([replace(row, phase=self.phase)]), "accounts": self.accounts}
+        self.node.says[self.id] = says if self.id in self.node.plans else {}
 
     def freeze_coordinator(self, seconds, *, trains):
         """The node's reports wait meanwhile."""
@@ -131,7 +136,7 @@ def test_the_parts_are_the_wall_time_whatever_happens(tmp_path, seed):
                 trained_s = spent.get("train", 0.0)
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(48))
 def test_no_request_changes_what_the_time_before_it_was(tmp_path, seed):
     """The coordinator may be frozen before a request, and may see the ranks again only later, or never."""
     chance = random.Random(seed)
@@ -141,9 +146,8 @@ def test_no_request_changes_what_the_time_before_it_was(tmp_path, seed):
             before = run.passes(10, trains=True).spent()
             stood_s = chance.choice([0, 0, 4, 8])
             frozen_s = chance.choice([0, 28])
-            is_suspected = run.passes(stood_s).job.state.open_incident is not None  # at a request, that is a hang
-            trains = bool(frozen_s) and not is_suspected and chance.random() < 0.6
-            run.freeze_coordinator(frozen_s, trains=trains)
+            trains = bool(frozen_s) and chance.random() < 0.6
+            run.passes(stood_s).freeze_coordinator(frozen_s, trains=trains)
             if chance.random() < 0.5:
                 sim.sweep.run()
             hung_s = 0 if trains else stood_s + frozen_s
@@ -211,3 +215,26 @@ def test_a_job_that_died_with_its_coordinator_has_not_trained_since(run, has_ser
         (run.job.folder.root / "series.json").unlink()
     spent = run.restart_coordinator(3600.0, is_killed=True).passes(30).spent()
     assert trained_s - 12 <= spent["train"] <= trained_s
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+@pytest.mark.parametrize("what", ["stop", "restart"])
+@pytest.mark.parametrize("saved_s", [3, 40])
+def test_a_save_that_is_under_way_at_a_request_is_no_hang(tmp_path, is_watched, what, saved_s):
+    with SimulatedCluster(tmp_path, 1) as sim:
+        run = Run(sim, is_watched=is_watched)
+        run.accounts = pack_accounts({0: Account(0, 5, 1.0, (0.0,) * len(Part))})
+        before = run.passes(20, trains=True).spent()
+        run.phase = Phase.SAVE
+        assert "hang" not in run.passes(saved_s).spent()
+        changes = differences(before, run.request(what, 10).spent())
+        assert "hang" not in changes
+        assert changes["save"] == pytest.approx(saved_s, abs=1.5)
+
+
+def test_a_node_that_dies_in_a_save_has_stalled(run):
+    run.accounts = pack_accounts({0: Account(0, 5, 1.0, (0.0,) * len(Part))})
+    run.phase = Phase.SAVE
+    run.passes(2).node.dies()
+    spent = run.passes(120).spent()
+    assert (spent["hang"], spent.get("save", 0.0)) == pytest.approx((122, 0), abs=2)

@@ -73,6 +73,9 @@ class ActedNode(FakeAgent):
         self.acts: dict[str, Act] = {}
         self.gpus: tuple[GpuReading, ...] = ()
         self.closing = threading.Event()
+        self.has_voice = threading.Event()
+        """While it is cleared, the node neither reports nor obeys."""
+        self.has_voice.set()
         self._thread = threading.Thread(target=self._play, name=node, daemon=True)
 
     def start(self) -> "ActedNode":
@@ -89,7 +92,8 @@ class ActedNode(FakeAgent):
             try:
                 if self.socket is None:
                     self.connect()
-                self._turn()
+                if self.has_voice.wait(EVERY_S):
+                    self._turn()
             except (OSError, WebSocketException):
                 self.socket = None
                 self.closing.wait(EVERY_S)

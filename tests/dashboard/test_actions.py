@@ -13,6 +13,7 @@ from tests.dashboard import stage
 
 from zrun.cli.output.slowness import format_time
 from zrun.core.auth.tokens import Grant, Scope, derive_scoped_token
+from zrun.core.ipc.heartbeat import Phase
 from zrun.core.ipc.rows import RowFlag
 from zrun.core.ipc.time_account import SEES_READS, Part
 from zrun.spec.job import Watchdog
@@ -20,6 +21,8 @@ from zrun.wire.order import End
 from zrun.wire.report import Protection
 
 expect.set_options(timeout=60_000)
+FROZEN_S = 7.0
+"""Longer than the shortest standstill."""
 PLAIN = RowFlag.ALIVE | RowFlag.STEPPING
 STILL = {"progress_age_s": 12.0, "coll_age_s": 12.0, "cpu_cores_used": 0.0, "state": "S"}
 STALLED = PLAIN | RowFlag.STOPS_AT_STEP | RowFlag.RECORDER
@@ -245,6 +248,76 @@ def test_a_stop_in_a_hang_promises_no_save_and_draws_no_computing(show, open_pag
     time = show.served.get(f"/api/jobs/{show.job}")["time"]
     assert time["hang"] * time["seconds"] == pytest.approx(show.now()["spent"]["hang"], rel=0.01)
     assert re.match(r"time: [1-9]\d% hung or stalled, ", format_time(time))
+
+
+@pytest.mark.parametrize("action", ["Restart", "Stop"])
+def test_the_time_of_a_freeze_in_which_the_job_has_trained_is_no_hang(show, open_page, action):
+    page = open_page(show.begin(), f"#/{show.job}")
+    act = hold_at_step(show, 1001)
+    dialog = ask(page, action)
+    expect(dialog).to_contain_text("All ranks save")
+    before = show.now()["spent"].get("train", 0.0)
+
+    # The node's reports must come after the request, as when they wait in the coordinator's socket.
+    (node,) = show.nodes
+    node.has_voice.clear()
+    show.served.process.send_signal(signal.SIGSTOP)
+    result = confirm(page)
+    page.wait_for_timeout(FROZEN_S * 1000)
+    act.frozen = 2001
+    show.served.process.send_signal(signal.SIGCONT)
+    eventually(lambda: show.now()["state"] != "RUNNING", "the request")
+    eventually(lambda: show.now()["no_progress_s"], "a look at the old reports")
+    act.failures = [stage.ended_by_zrun(rank, "n0", 2001) for rank in (0, 1)]
+    node.has_voice.set()
+    expect(result).to_contain_text(re.compile("the job ended STOPPED|attempt 2 has started"))
+    expect(page.locator(".goodput")).to_contain_text("training")
+    expect(page.locator(".goodput")).not_to_contain_text("hung or stalled")
+    spent = show.now()["spent"]
+    assert spent["train"] + spent.get("again", 0.0) >= before + FROZEN_S
+
+
+def test_a_stop_early_in_a_hang_gives_the_hang_its_row(show, open_page, monkeypatch):
+    obey_only_a_kill(monkeypatch)
+    spec = structs.replace(stage.spec_of(ranks=2), stop_grace_s=3600.0)
+    monkeypatch.setattr(stage, "spec_of", lambda **_: spec)
+    page = open_page(show.begin(), f"#/{show.job}")
+    eventually(lambda: show.now()["spent"].get("train", 0) > 4, "some training")
+    dialog = ask(page, "Stop")
+    expect(dialog).to_contain_text("All ranks save")
+    confirm(page)
+    expect(page.locator(".head .state")).to_have_text("STOPPING")
+    assert "hang" not in show.now()["spent"]
+
+    # Only now do the ranks say that they have stood still since 3 s before the request.
+    act = show.nodes[0].acts[show.job]
+    act.frozen = act.step(show.nodes[0])
+
+    def is_counted():
+        spent = show.now()["spent"]
+        act.odd = {rank: {**STILL, "progress_age_s": spent["stop"] + 3.0} for rank in (0, 1)}
+        return "hang" in spent
+
+    eventually(is_counted, "the hang")
+    expect(page.locator(".goodput")).to_contain_text("hung or stalled")
+    ask(page, "Stop").get_by_label("Immediately").check()
+    expect(confirm(page)).to_contain_text("the job ended STOPPED")
+    expect(page.locator(".goodput")).to_contain_text("hung or stalled")
+
+
+def test_a_long_save_at_a_stop_is_shown_as_a_save(show, open_page):
+    page = open_page(show.begin(), f"#/{show.job}")
+    act = show.nodes[0].acts[show.job]
+    act.shares = {Part.DATA: 0.01}
+    act.frozen = act.step(show.nodes[0])
+    act.odd = {rank: {"phase": Phase.SAVE} for rank in (0, 1)}
+    expect(page.locator(".goodput")).to_contain_text("blocked on saves")
+    act.odd = {rank: {**STILL, "phase": Phase.SAVE} for rank in (0, 1)}
+    expect(page.locator(".steps")).to_contain_text("no progress for")
+    ask(page, "Stop")
+    expect(confirm(page)).to_contain_text("the job ended STOPPED")
+    expect(page.locator(".goodput")).to_contain_text("blocked on saves")
+    expect(page.locator(".goodput")).not_to_contain_text("hung or stalled")
 
 
 def test_steps_that_an_immediate_stop_discards_are_lost(show, open_page, monkeypatch):

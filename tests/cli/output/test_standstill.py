@@ -139,6 +139,27 @@ def test_goodput_falls_during_a_standstill_and_does_not_jump_up_at_a_stop(run):
     assert run.job.views.verdict()["goodput"] <= readings[-1][0]
 
 
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_the_coordinators_own_freeze_is_no_standstill_unless_the_ranks_say_so(run, goes_on):
+    run.sim.now += 28.0
+    run.sim.wall += 28.0
+    run.sim.sweep.run()
+    assert (run.status()["no_progress_s"], run.status()["no_step_s"]) == (None, None)
+    assert "hang" not in run.page()["now"]["spent"]
+    if goes_on:
+        assert run.train(2).status()["no_progress_s"] is None
+    else:
+        assert run.stand(2, since=28).status()["no_progress_s"] == pytest.approx(30, abs=1)
+
+
+def test_nodes_that_have_died_during_the_coordinators_freeze_stand_still(run):
+    for node in run.sim.nodes.values():
+        node.dies(noticed=False)
+    run.sim.now += 28.0
+    run.sim.passes(4.0)
+    assert run.status()["no_progress_s"] == pytest.approx(32, abs=1)
+
+
 def test_an_evaluation_on_one_rank_has_no_speed_but_is_no_standstill(run):
     before = run.status()["goodput"]
     for age_s in range(1, 21):

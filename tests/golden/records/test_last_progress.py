@@ -2,7 +2,7 @@
 
 from zrun.coordinator.jobs.series import Series, read_loss
 from zrun.core.run_dir import RunFolder
-from zrun.decisions.views.standstill import LastProgress
+from zrun.decisions.views.standstill import LastProgress, Standstill
 
 STORED = """{
     "every_s": 1.0, "steps_per_point": 1, "saving_s": 0.0, "saving_by_attempt": {},
@@ -21,4 +21,5 @@ def test_the_loss_is_read_with_its_rank(tmp_path):
 def test_the_last_progress_is_read(tmp_path):
     (tmp_path / "series.json").write_text(STORED)
     series = Series(RunFolder(tmp_path), None)
-    assert (series.stalled, series.running) == ({1: LastProgress(120, 61.5)}, {2: LastProgress(300, 90.25)})
+    assert series.standstill == Standstill(stalled={1: LastProgress(120, 61.5)})
+    assert series.running == {2: LastProgress(300, 90.25)}

@@ -122,7 +122,10 @@ class EventPipeline:
 
     def _append(self, job: str | None, event: Event) -> int:
         entry = self._journal.append(job, self._state.clock.now(), event)
-        self._pending.append((entry, self._decide(entry)))
+        decisions = self._decide(entry)
+        self._pending.append((entry, decisions))
+        for record, _actions in decisions:
+            record.views.follow_stage()
         if self.journal_error and not self._journal.shared:
             # The local journal is failing. Run the actions now, as if the event had been committed.
             self.handle_commit(entry.n)

@@ -25,7 +25,7 @@ from zrun.core.run_dir import RunFolder
 from zrun.decisions.scheduling.capacity import Devices
 from zrun.decisions.views.save_time import SaveTime
 from zrun.decisions.views.schema import LastLossStatus
-from zrun.decisions.views.standstill import LastProgress, ProgressByAttempt
+from zrun.decisions.views.standstill import ADVANCING, LastProgress, ProgressByAttempt, Standstill
 from zrun.formats.metrics.points import MAX_CHARTS, Points, Summary
 from zrun.migrations.series import upgrade_series
 from zrun.wire.metrics import ChartData, LastLoss
@@ -57,7 +57,7 @@ class Series:
         self._file_writer = file_writer
 
         self.save_time = SaveTime()
-        self.stalled: ProgressByAttempt = {}
+        self.standstill = ADVANCING
         self.running: ProgressByAttempt = {}
         """Both come from StandstillWatch. They are stored for the goodput, and the API does not return them."""
         self.speed_meter = SpeedMeter()
@@ -102,7 +102,7 @@ class Series:
         return view
 
     def add_reported(self, now: float, data: ChartData) -> None:
-        """Add the chart data that an agent has sent. `now` is on the clock of the job's state machine."""
+        """Add the chart data that an agent has sent. `now` is the time of sending, on the machine clock."""
         self._has_uncharted_metrics |= data.omitted
         if data.loss is not None:
             self._take_loss(data.attempt, data.loss)
@@ -159,12 +159,13 @@ class Series:
         if self.save_time.seconds is not before:  # `look` replaces the dict whenever a value changes
             self._note_change()
 
-    def keep_progress(self, stalled: ProgressByAttempt, running: ProgressByAttempt) -> None:
+    def keep_progress(self, latest: Standstill, running: ProgressByAttempt) -> None:
         """Store the attempts' last progress. The begin or the end of a standstill is written at the next `save`."""
-        if stalled != self.stalled:
+        standstill = Standstill(stalled=latest.stalled, unheard=latest.unheard)
+        if standstill != self.standstill:
             self._file_written_at = -math.inf
-        self._is_file_outdated |= (stalled, running) != (self.stalled, self.running)
-        self.stalled = stalled
+        self._is_file_outdated |= (standstill, running) != (self.standstill, self.running)
+        self.standstill = standstill
         self.running = running
 
     def add_time(self, now: float, attempt: int, spent: Account) -> None:
@@ -204,7 +205,11 @@ class Series:
         if self._is_file_outdated and (over or now - self._file_written_at >= SAVE_EVERY_S):
             self._file_written_at = now
             self._is_file_outdated = False
-            progress = {"stalled": _encode_progress(self.stalled), "running": _encode_progress(self.running)}
+            progress = {
+                "stalled": _encode_progress(self.standstill.stalled),
+                "unheard": _encode_progress(self.standstill.unheard),
+                "running": _encode_progress(self.running),
+            }
             text = json.dumps(stamp(self.to_dict() | progress), separators=(",", ":"))
             self._file_writer.put(self._folder.root, self._folder.root / FILE, text)
 
@@ -274,7 +279,9 @@ class Series:
             has_uncharted_metrics = bool(stored["omitted"])
             saving_by_attempt = stored["saving_by_attempt"]
             save_time = SaveTime({int(attempt): float(seconds) for attempt, seconds in saving_by_attempt.items()})
-            stalled, running = (_decode_progress(stored.get(name, {})) for name in ("stalled", "running"))
+            stalled, unheard, running = (
+                _decode_progress(stored.get(name, {})) for name in ("stalled", "unheard", "running")
+            )
             if loss is not None and newest is not None:
                 rank = int(loss.get("rank", _UNKNOWN_RANK))
                 last_loss = LastLoss(int(loss["step"]), str(loss["name"]), float(loss["value"]), rank)
@@ -283,7 +290,7 @@ class Series:
             return  # missing or invalid
 
         self.save_time = save_time
-        self.stalled = stalled
+        self.standstill = Standstill(stalled=stalled, unheard=unheard)
         self.running = running
         self._steps = steps
         self._usage = usage

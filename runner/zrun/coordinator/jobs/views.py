@@ -101,13 +101,22 @@ class JobViews:
         ]
         watch = self.standstill_watch
         has_rows = any(block.rows for block in blocks)
-        watch.look(job, now, motion(blocks), self.chart_series.speed_meter.steps_per_s, has_rows)
-        self.chart_series.keep_progress(watch.latest.stalled, watch.running)
+        is_saving = self.chart_series.save_time.is_under_way(job.attempt)
+        watch.look(job, now, motion(blocks, is_saving=is_saving), self.chart_series.speed_meter.steps_per_s, has_rows)
+        self.chart_series.keep_progress(watch.latest, watch.running)
+
+    def follow_stage(self) -> None:
+        """Call after each new event."""
+        watch = self.standstill_watch
+        before = watch.latest
+        watch.follow_stage(self._job)
+        if watch.latest is not before:
+            self.chart_series.keep_progress(watch.latest, watch.running)
 
     def restore_standstills(self) -> None:
         """Continue from what an earlier coordinator has stored, so that its restart does not change the goodput."""
         series = self.chart_series
-        self.standstill_watch.restore(self._job, self._clock.now(), series.stalled, series.running)
+        self.standstill_watch.restore(self._job, self._clock.now(), series.standstill, series.running)
 
     def status(self) -> JobStatus:
         now = self._clock.now()

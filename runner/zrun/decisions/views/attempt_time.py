@@ -50,7 +50,11 @@ def hung_by_attempt(job: Job, end: float, standstill: Standstill, only: int | No
     An attempt's hang and its standstill overlap.
     """
     incidents = [incident for incident in job.incidents if only in (None, incident.attempt)]
-    stalls = [(incident.attempt, _hung_after_s(job, incident)) for incident in incidents]
+    stalls = [
+        (incident.attempt, _hung_after_s(job, incident))
+        for incident in incidents
+        if not _has_recovered_unseen(job, incident, standstill)
+    ]
     for number, progress in standstill.stalled.items():
         if only not in (None, number):
             continue
@@ -67,6 +71,18 @@ def hung_by_attempt(job: Job, end: float, standstill: Standstill, only: int | No
         if after_s is not None and (attempt := job.find_attempt(number)) is not None:
             hung[number] = max(hung.get(number, 0.0), job.running_s(attempt, end) - max(0.0, after_s))
     return hung
+
+
+def _has_recovered_unseen(job: Job, incident: Incident, standstill: Standstill) -> bool:
+    """Whether a request has met a suspicion that no report had renewed, and the ranks have taken further steps.
+
+    If they took those only after the request, a report has shown that, and their standstill counts.
+    """
+    last = standstill.unheard.get(incident.attempt)
+    attempt = job.find_attempt(incident.attempt)
+    if last is None or attempt is None or not (incident.suspicion or incident.ended_on_request):
+        return False
+    return attempt.highest_completed_step > last.step
 
 
 def _hung_after_s(job: Job, incident: Incident) -> float | None:

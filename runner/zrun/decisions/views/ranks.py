@@ -102,7 +102,7 @@ def pace(blocks: Sequence[NodeRows]) -> Pace:
     return Pace(ranks=len(rows), step=reached, completed_step=max(0, min(completed_steps)), step_s=slowest_s)
 
 
-def motion(blocks: Sequence[NodeRows]) -> Motion | None:
+def motion(blocks: Sequence[NodeRows], *, is_saving: bool = False) -> Motion | None:
     """Return how far the running ranks are, how long none has made progress, and whether all are idle.
 
     Return None if no rank runs, or if zrun cannot see the progress of one.
@@ -142,6 +142,7 @@ def motion(blocks: Sequence[NodeRows]) -> Motion | None:
         since_progress_s=min(_finite(times_since_progress)),
         idle=idle,
         report_age_s=report_age_s,
+        is_saving=is_saving,
     )
 
 

@@ -14,8 +14,8 @@ NO_SAVES: Final[SaveSeconds] = MappingProxyType({})
 class SaveTime:
     """Takes finished saves from the ranks' time accounts, and times the one in progress by the coordinator's looks.
 
-    The rank that saves longest counts, because the others wait for it. While a save is taken for a hang or a
-    standstill, it counts only as that.
+    The rank that saves longest counts, because the others wait for it. While a save is taken for a hang, or
+    its ranks do not report, it counts only as that.
     """
 
     def __init__(self, seconds: SaveSeconds = NO_SAVES) -> None:
@@ -24,6 +24,10 @@ class SaveTime:
         self._finished = (0, 0.0)
         """The attempt, and the time of its finished saves."""
         self._saving_since: float | None = None
+
+    def is_under_way(self, attempt: int) -> bool:
+        """Whether the attempt was saving at the latest look. There is none after the job has left RUNNING."""
+        return self._saving_since is not None and self._finished[0] == attempt
 
     def look(self, now: float, attempt: int, accounts: Iterable[Account], *, is_saving: bool, is_stalled: bool) -> None:
         """Update the attempt's seconds. `accounts` are the ranks' running totals of where their time has gone.

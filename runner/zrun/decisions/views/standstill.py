@@ -39,6 +39,8 @@ class Motion:
     """No rank computes, uses files or prints."""
     report_age_s: float
     """The age of the oldest report. `since_progress_s` includes the reports' ages."""
+    is_saving: bool = False
+    """A save is under way, or was when the job left RUNNING. save_time.py counts its time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,8 @@ class Standstill:
     """Set once all ranks are stalled."""
     stalled: ProgressByAttempt = field(default_factory=dict)
     """The attempts that have not recovered from a standstill. Goodput omits their time since the last progress."""
+    unheard: ProgressByAttempt = field(default_factory=dict)
+    """The last known progress of the attempts that have left RUNNING while their reports were old."""
 
 
 ADVANCING: Final = Standstill()
@@ -80,7 +84,7 @@ class StandstillWatch:
 
     A standstill is dated back to the last progress, and is forgotten at the next one: a pause counts as a slow step.
     One that lasts until the job leaves RUNNING stays in `stalled`, or the goodput would jump up at a stop. Nothing is
-    journaled: the coordinator stores `stalled` and `running`, and its successor passes them to `restore`.
+    journaled: the coordinator stores `stalled`, `unheard` and `running`, and its successor passes them to `restore`.
     """
 
     def __init__(self) -> None:
@@ -91,24 +95,46 @@ class StandstillWatch:
         self._is_assumed = False
         """The running attempt is in `stalled` only because this coordinator has not seen its ranks yet."""
         self._looked_at = -math.inf
+        self._woke_at = -math.inf
+        """When the looks have last continued after a stall of the coordinator."""
         self._attempt_and_step = (0, 0)
         """The latest that were seen. That step began at `_stepped_at`."""
         self._stepped_at = 0.0
         self._heard_at = -math.inf
         """The time of the oldest report at the previous look."""
-        self._left_at: float | None = None
-        """When the job has left RUNNING, or None while it is there."""
+        self._is_running = False
+        self._left_at = 0.0
+        """When the job has last left RUNNING."""
 
-    def restore(self, job: Job, now: float, stalled: ProgressByAttempt, running: ProgressByAttempt) -> None:
+    def restore(self, job: Job, now: float, stored: Standstill, running: ProgressByAttempt) -> None:
         """Continue from an earlier coordinator. Until the ranks report, nothing shows that they have trained since."""
         attempt = job.latest_attempt
+        stalled = stored.stalled
         if job.stage is Stage.RUNNING and attempt is not None and attempt.number not in stalled:
             journaled = LastProgress(attempt.completed, job.running_s(attempt, now))
             last = running.get(attempt.number, journaled)
             step = max(last.step, attempt.highest_completed_step)  # the journal may be newer than `running`
             stalled = {**stalled, attempt.number: LastProgress(step, last.running_s, is_assumed=True)}
-        self._is_assumed = job.stage is Stage.RUNNING
-        self.latest = Standstill(stalled=stalled)
+        self._is_assumed = self._is_running = job.stage is Stage.RUNNING
+        self._left_at = job.stage_since
+        self.latest = Standstill(stalled=stalled, unheard=stored.unheard)
+
+    def follow_stage(self, job: Job) -> None:
+        """Note when the job enters or leaves RUNNING. It may end before the next look."""
+        if self._is_running == (job.stage is Stage.RUNNING):
+            return
+        self._is_running = not self._is_running
+        stalled = dict(self.latest.stalled)
+        unheard = {number: last for number, last in self.latest.unheard.items() if number != job.attempt}
+        if not self._is_running:
+            self._left_at = job.stage_since
+            last = stalled.get(job.attempt) or self.running.get(job.attempt)
+            if last is not None and self._left_at - self._heard_at >= UNHEARD_S:  # the ranks may have gone on since
+                unheard[job.attempt] = last
+                if job.attempt in stalled:
+                    stalled[job.attempt] = replace(last, is_assumed=True)
+        if unheard != self.latest.unheard:
+            self.latest = replace(self.latest, stalled=stalled, unheard=unheard)
 
     def is_due(self, now: float, nodes: int) -> bool:
         advances = self.latest.no_step_since is None and self.latest.no_progress_since is None
@@ -117,22 +143,22 @@ class StandstillWatch:
 
     def look(self, job: Job, now: float, motion: Motion | None, steps_per_s: float | None, has_rows: bool) -> None:
         """Update `latest`. `motion` is None if no rank runs, or if one is not watched."""
+        if SHORTEST_S <= now - self._looked_at < math.inf:
+            self._woke_at = now
         self._looked_at = now
+        self.follow_stage(job)
+        # After the coordinator's own stall, the reports of that time are still in its sockets.
+        if motion is not None and now - self._woke_at < UNHEARD_S <= motion.report_age_s:
+            return
+
         previous = self.latest
         stalled = dict(previous.stalled)
-        is_running = job.stage is Stage.RUNNING
         self.running = {}
-        if is_running:
-            self._left_at = None
-        elif self._left_at is None:
-            self._left_at = job.stage_since
-            if job.attempt in stalled and self._left_at - self._heard_at >= UNHEARD_S:
-                stalled[job.attempt] = replace(stalled[job.attempt], is_assumed=True)
         if motion is None or job.latest_attempt is None:
-            if self._is_assumed and is_running and has_rows:  # the ranks are there, but their progress is unknown
+            if self._is_assumed and self._is_running and has_rows:  # the ranks are there, but their progress is unknown
                 self._is_assumed = False
                 stalled.pop(job.attempt, None)
-            self.latest = Standstill(stalled=stalled)
+            self.latest = Standstill(stalled=stalled, unheard=previous.unheard)
             return
         self._is_assumed = False
 
@@ -152,13 +178,15 @@ class StandstillWatch:
 
         self._heard_at = now - motion.report_age_s
         known = stalled.pop(job.attempt, None)
-        is_quiet = no_progress_since is not None
-        if self._left_at is None:
+        is_saving = motion.is_saving and motion.report_age_s < UNHEARD_S
+        is_quiet = no_progress_since is not None and not is_saving
+        if self._is_running:
             last = self._look_while_running(job, job.latest_attempt, now, motion, known if is_quiet else None)
             stalled |= {job.attempt: last} if is_quiet else {}
         elif at_end := _standstill_at_end(job, now - self._left_at, motion, known, limit_s):
             stalled[job.attempt] = at_end
-        self.latest = Standstill(limit_s, self._stepped_at if is_step_overdue else None, no_progress_since, stalled)
+        no_step_since = self._stepped_at if is_step_overdue else None
+        self.latest = Standstill(limit_s, no_step_since, no_progress_since, stalled, previous.unheard)
 
     def _look_while_running(
         self, job: Job, attempt: AttemptRecord, now: float, motion: Motion, known: LastProgress | None
@@ -184,7 +212,7 @@ def _standstill_at_end(
 
     # A stop may have come before the standstill was noticed, if that had already lasted for more than a usual step.
     quiet_s = motion.since_progress_s - left_s
-    has_stalled = motion.since_progress_s >= limit_s and quiet_s > limit_s / USUAL_STEPS
+    has_stalled = motion.since_progress_s >= limit_s and quiet_s > limit_s / USUAL_STEPS and not motion.is_saving
     if job.stage not in LEAVING or job.latest_attempt is None or not has_stalled:
         return None
     return LastProgress(motion.step, job.latest_attempt.running_s - quiet_s, is_assumed)
