@@ -121,6 +121,28 @@ def test_after_the_end_the_page_keeps_the_final_state_the_evidence_and_the_log(s
     page.screenshot(path=tmp_path / "no-copy.png")
 
 
+def test_after_the_end_the_log_tab_has_the_lines_of_its_last_filter(show, open_page):
+    write_log(show.runs / JOB, 1, 0, [("info", "of rank 0")])
+    write_log(show.runs / JOB, 1, 1, [("info", "early")])
+    page = open_page(show, f"#/{JOB}/log")
+    messages = page.locator(".lines .msg")
+    page.get_by_role("textbox", name="ranks").fill("1")
+    expect(messages).to_have_text(["early"])
+    go(page, "Overview")
+    expect(page.locator(".goodput")).to_be_visible()
+    write_log(show.runs / JOB, 1, 1, [("info", "late")])
+
+    asked, finished = [], []
+    page.on("request", lambda request: asked.append(request.url))
+    page.on("requestfinished", lambda request: finished.append(request.url))
+    stop(show)
+    eventually(lambda: page.evaluate("true") and any("/stacks?" in url for url in asked))  # the last of the copies
+    eventually(lambda: page.evaluate("true") and all(url in finished for url in asked if "/logs?" in url))
+    show.served.kill()
+    go(page, "Log")
+    expect(messages).to_have_text(["early", "late"])
+
+
 def test_a_job_that_ends_while_the_list_is_open_does_not_come_back_as_running(show, open_page):
     page = open_page(show, f"#/{JOB}")
     expect(page.locator(".state.large")).to_have_text("RUNNING")

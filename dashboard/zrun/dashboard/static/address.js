@@ -25,11 +25,13 @@ export function address(job, part = "", rest = "") {
   return `#/${[job || (part && NO_JOB), part, rest].filter((one) => one !== "").map(encodeURIComponent).join("/")}`;
 }
 
-/** The address of a page with the parameters that it last had in this browser tab, after any `changes`. */
-export function lastAddress(job, part = "", changes = {}) {
-  const path = address(job, part);
-  return withQuery(path, route.value.job === job && route.value.part === part ? route.value.query : recall(path), changes);
+/** The parameters that a page last had in this browser tab. */
+export function lastQuery(job, part, current = route.value) {
+  return current.job === job && current.part === part ? current.query : new URLSearchParams(recall(address(job, part)));
 }
+
+/** The address of a page with those parameters, after any `changes`. */
+export const lastAddress = (job, part = "", changes = {}) => withQuery(address(job, part), lastQuery(job, part), changes);
 
 /** A parameter of the current page, or "". A component that reads one is rendered again when it changes. */
 export const parameter = (name) => route.value.query.get(name) ?? "";

@@ -11,8 +11,11 @@ const SUSPECTED = { RECOVERING: "a restart is under way", STOPPING: "the job is 
 
 /** The incident that is open, or the one that ended the job. */
 export function currentIncident() {
-  const last = jobHistory.value.incidents.at(-1);
-  return last && (last.open || now.value.state === "FAILED") ? last : null;
+  const { incidents, attempts } = jobHistory.value;
+  const last = incidents.at(-1);
+  if (!last || last.open) return last ?? null;
+  const wasSurvived = last.recovered_s !== null && !attempts.at(-1)?.refused_for;
+  return now.value.state === "FAILED" && !wasSurvived ? last : null;
 }
 
 /** The banner for the current incident. */
@@ -20,8 +23,10 @@ export function Now() {
   const last = currentIncident();
   if (!last) return null;
   const [what, where] = describeIncident(last);
-  const then = withoutHeadline(last.decision, last.headline);
-  const known = withoutHeadline(now.value.reason, last.headline).includes(then); // already in the header
+  const decision = withoutHeadline(last.decision, last.headline);
+  const reason = withoutHeadline(now.value.reason, last.headline);
+  const known = reason.includes(decision); // already in the header
+  const then = now.value.state === "FAILED" ? reason : decision; // a restart that was decided may have been refused since
   return html`<section class=${`card cause ${last.suspicion ? "warn" : "bad"}`} aria-labelledby="cause">
     <p class="dim">${last.suspicion ? `Suspected; ${SUSPECTED[now.value.state] ?? "no action taken yet"}` : over.value ? "What ended the job" : "Current incident"} · ${clock(last.at)}</p>
     <h2 id="cause"><a href=${address(now.value.job, "incidents", last.id)}>${what}</a></h2>
