@@ -1,13 +1,20 @@
 """Logging in and out, in a real browser."""
 
+import json
+import re
+import subprocess
+import sys
 from contextlib import closing
+from types import SimpleNamespace
 
 import httpx2
 from playwright.sync_api import expect
-from tests.dashboard.stage import Show, write_log
+from tests.dashboard.stage import Show, spec_of, write_log
 
 from zrun.cli.dashboard.catalog import RunCatalog
+from zrun.client import registry
 from zrun.client.lookup import Target
+from zrun.spec.job import spec_to_dict
 
 expect.set_options(timeout=60_000)
 
@@ -77,3 +84,25 @@ def test_the_list_of_stored_runs_says_how_to_give_a_missing_token(show, monkeypa
     catalog = RunCatalog(Target(show.job, "gpt2", None, show.served.address), None)
     (row,) = catalog.summaries(0, 10, show.job)["jobs"]
     assert "needs a token, and none was given; set ZRUN_TOKEN" in row["reason"]
+
+
+def test_the_page_of_stored_runs_says_how_to_give_a_missing_token(show, open_page, tmp_path, monkeypatch):
+    for name in ("ZRUN_TOKEN", "ZRUN_TOKEN_FILE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    folder = tmp_path / show.job
+    folder.mkdir()
+    (folder / "spec.json").write_text(json.dumps(spec_to_dict(spec_of())))
+    registry.register(show.job, "gpt2", folder, coordinator=show.served.address)
+    command = [sys.executable, "-m", "zrun.cli.main", "dashboard", "--all"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            address, _, token = server.stdout.readline().strip().partition("/login#token=")
+            page = open_page(SimpleNamespace(served=SimpleNamespace(address=address, token=token)))
+            expect(page.locator("main")).to_contain_text(re.compile("needs a token, and none was given.*ZRUN_TOKEN"))
+            page.get_by_role("link", name="Jobs", exact=True).click()
+            row = page.get_by_role("row", name=show.job)
+            expect(row).to_contain_text("needs a token, and none was given; set ZRUN_TOKEN")
+            page.close()
+        finally:
+            server.terminate()

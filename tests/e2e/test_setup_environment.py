@@ -41,3 +41,14 @@ def test_every_attempt_runs_in_what_setup_has_prepared_and_no_secret_is_stored(m
         assert f"{job.run_dir.name}/incidents/0001/incident.json" in archive.getnames()
     assert job.zrun("rm", "训练", "--yes").returncode == 0
     assert not list(job.folder.glob("runs/*/"))
+
+
+def test_the_output_of_a_failed_setup_is_in_zrun_logs(make_job):
+    job = make_job("train.py", nproc=1, restart="policy: never", extra="setup: echo no such bucket >&2; exit 3\n")
+    (job.folder / "train.py").touch()
+    assert job.run() == 100, job.story()
+    for options in ([], ["--first-error"]):
+        logs = job.zrun("logs", *options)
+        assert logs.returncode == 0, logs.stderr
+        assert "the setup commands failed: code 3" in logs.stdout
+        assert "no such bucket" in logs.stdout
