@@ -14,7 +14,7 @@ from zrun.formats.inputs import contents, record
 from zrun.formats.inputs.record import Entry
 from zrun.watch.process import file_stream
 
-_BATCH_S: Final = 0.05
+_BATCH_S: Final = 0.1
 
 
 class RecordWriter:

@@ -45,9 +45,19 @@ def is_user_file(path: str) -> bool:
     """Like `is_user_module`, for the absolute path of a module that need not be in sys.modules."""
     if _is_installed(path, "") or path.startswith(_list_own_folders()):
         return False
-    roots = (f"{entry.rstrip('/')}/" for entry in sys.path if isinstance(entry, str))
-    packages = (path[len(root) :].partition("/")[0].partition(".")[0] for root in roots if path.startswith(root))
+    roots = [root for root in _list_roots() if path.startswith(root)]
+    packages = (path[len(root) :].partition("/")[0].partition(".")[0] for root in roots)
     return not any(_is_installed(path, package) for package in packages)
+
+
+def _list_roots() -> tuple[str, ...]:
+    """The entries of sys.path, each with a final slash."""
+    return _add_slashes(*[entry for entry in sys.path if isinstance(entry, str)])
+
+
+@functools.lru_cache(maxsize=1)
+def _add_slashes(*entries: str) -> tuple[str, ...]:
+    return tuple(f"{entry.rstrip('/')}/" for entry in entries)
 
 
 def _list_own_folders() -> tuple[str, ...]:
@@ -72,8 +82,8 @@ def _is_installed(path: str, package: str) -> bool:
     generated_dir = _attributes("torch.distributed.nn.jit.instantiator").get("INSTANTIATED_TEMPLATE_DIR_PATH")
     if generated_dir and path.startswith(f"{generated_dir}/"):
         return True
-    roots = (entry.rstrip("/") for entry in sys.path if isinstance(entry, str))
-    return any(path.startswith(f"{root}/{package}") and package in _installed_in(root) for root in roots)
+    roots = [root for root in _list_roots() if path.startswith(root)]
+    return any(path.startswith(package, len(root)) and package in _installed_in(root[:-1]) for root in roots)
 
 
 @functools.cache

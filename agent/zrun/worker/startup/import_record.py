@@ -201,7 +201,9 @@ class ImportRecorder:
                 return
         if is_importing():
             with contextlib.suppress(FileNotFoundError):  # the working directory was removed
-                outermost = self._state.describe_before_import(name)
+                # No standby repeats an import of the user's, and a project may have thousands.
+                is_users = own_modules.is_user_package(name.partition(".")[0]) if path else users_file(name, path)
+                outermost = Import(name, "", "", {}) if is_users else self._state.describe_before_import(name)
                 self._imports.append(_SeenImport(outermost, [], self._own_code.advance(name, path), path))
 
     def poll(self, at_boundary: bool) -> None:

@@ -15,6 +15,7 @@ A decorator is a call too, but may also be one of torch's.
 import ast
 import builtins
 import functools
+import os
 import sys
 import traceback
 import warnings
@@ -46,7 +47,7 @@ class Executed(NamedTuple):
 
 def _version(file: str) -> str:
     try:
-        status = Path(file).stat()
+        status = os.stat(file)  # noqa: PTH116 - called for each import
     except OSError:
         return ""
     return f"{status.st_size}:{status.st_mtime_ns}"

@@ -19,7 +19,9 @@ from zrun.core.strings.credentials import hide_in_text
 from zrun.core.strings.redact import LONG_LINE, looks_secret
 
 NAME: Final = "input-contents"
-_SUSPECT: Final = re.compile(rb"token|secret|pass|key|credential|auth|webhook|://|hf_|sk-|gh._|github_pat|xox|eyj")
+_SUSPECT: Final = (
+    b"token secret pass key credential auth webhook :// hf_ sk- ghp_ gho_ ghu_ ghs_ ghr_ github_pat xox eyj"
+)
 """A line with a credential has one of these, in lower case. Only such lines get the slower tests."""
 _LITERAL_ASSIGNMENT: Final = re.compile(r"""(?<![\w.-])([\w.-]+)["'\]]*\s*(?::[^="']*=|[:=,])\s*\w?["'(][^\s"']{4}""")
 _SETTING: Final = re.compile(r"""(?<![\w.-])([\w.-]+)["']?\s*[:=]""")
@@ -28,15 +30,11 @@ _LONGEST_LINE: Final = 2000
 
 def may_have_credential(file: str, content: bytes) -> bool:
     """A wrong True only costs time, since the file is then parsed at once."""
-    if looks_secret(Path(file).stem) or any(value in content for value in _list_secret_values()):
+    stem = file.rpartition("/")[2].rpartition(".")[0]
+    if looks_secret(stem) or any(value in content for value in _list_secret_values()):
         return True
     assignment = _LITERAL_ASSIGNMENT if file.endswith(".py") else _SETTING
-    lower_case = content.lower()
-    end = 0
-    while suspect := _SUSPECT.search(lower_case, end):
-        start = content.rfind(b"\n", 0, suspect.start()) + 1
-        end = content.find(b"\n", suspect.end()) + 1 or len(content)
-        line = content[start:end].decode(errors="replace")
+    for line in _find_suspect_lines(content):
         if file.endswith(".py") and not re.search("""["'#]""", line):
             continue
         if len(line) > _LONGEST_LINE or any(map(looks_secret, assignment.findall(line))):
@@ -44,6 +42,17 @@ def may_have_credential(file: str, content: bytes) -> bool:
         if hide_in_text(line, {}) != line:
             return True
     return False
+
+
+def _find_suspect_lines(content: bytes) -> set[str]:
+    lower_case = content.lower()
+    lines = set()
+    for word in _SUSPECT.split():
+        end = 0
+        while (position := lower_case.find(word, end)) >= 0:
+            end = content.find(b"\n", position) + 1 or len(content)
+            lines.add(content[content.rfind(b"\n", 0, position) + 1 : end].decode(errors="replace"))
+    return lines
 
 
 @functools.cache
