@@ -10,6 +10,7 @@ import pytest
 
 from zrun.core.run_dir import RunFolder
 from zrun.formats.inputs import record
+from zrun.formats.inputs.comparison import find_changes, list_untrained
 from zrun.formats.inputs.summary import InputSummary, NamedFiles, summarize
 from zrun.migrations.input_records import read_inputs, store_converted
 
@@ -78,3 +79,27 @@ def test_an_empty_flag_of_0_4_0_marks_its_source_as_a_result(tmp_path):
     (audit / "sources-0.json").write_text('{"/project/train.py": "1", "/project/progress.json": "2"}')
     (audit / f"result-{zlib.crc32(b'/project/progress.json'):08x}").touch()
     assert read_inputs(RunFolder(tmp_path)).unwritten_sources == {"/project/train.py": "1"}
+
+
+def test_format_2_has_kept_contents_samples_data_sets_and_unaccepted_edits(tmp_path):
+    settings, data, sample = (str(tmp_path / name) for name in ("a.yaml", "a.bin", "0.json"))
+    digest = "37b128c59f1f5097f73f82691cb519f1f568667faab5ced1b4ab979d36837eae"
+    read = {"event": "read", "size": 5, "tree": "", "place": 0, "is_new": False}
+    entries = [
+        {"event": "started", "at": 2.0, "began_at": 1.0, "edited": [], "unaccepted": [settings]},
+        {**read, "file": settings, "digest": digest},
+        {**read, "file": data, "digest": "5:0d3aed023148ffd2", "blocks": 4},
+        {**read, "file": sample, "digest": digest},
+        {"event": "data", "files": [sample]},
+    ]
+    (node := tmp_path / "node-a").mkdir()
+    lines = [json.dumps({**entry, "attempt": 1, "requested": 1, "format": 2}) + "\n" for entry in entries]
+    (node / "inputs.jsonl").write_text("".join(lines))
+    (node / "input-contents").write_text(f"{digest} eAFLtFIw5AIAA54A9w==\n")
+    Path(settings).write_text("a: 1  # a comment\n")
+    stored = record.read_all(tmp_path)
+    for content, changed in ((b"\0data", []), (b"\0else", [data])):
+        Path(data).write_bytes(content)
+        assert find_changes(tmp_path, stored, 1, node="node-a", place=0).files == changed
+    assert list_untrained(stored) == {1}
+    assert list_untrained([*stored, {"event": "trained", "requested": 1}]) == set()

@@ -119,3 +119,12 @@ def test_a_data_set_is_not_examined_and_hides_no_settings(job, games, monkeypatc
     use("model.json")
     job.edit("model.json")
     job.stops("model.json was edited")
+
+
+def test_a_checkpoint_to_start_from_may_be_deleted_by_hand(job):
+    name = "../../earlier/checkpoint-500/trainer_state.json"
+    make(name)
+    job.start(1, "--start=../../earlier")
+    use(name)
+    in_shell(f"rm {name}")
+    job.restarts()

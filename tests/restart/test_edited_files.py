@@ -456,3 +456,11 @@ def test_a_score_that_a_command_has_written_for_the_set_up_is_no_input(job):
             in_shell("echo 0 > scores.json")
         use("scores.json")
         in_shell(f"echo {attempt} > scores.json")
+
+
+def test_a_strict_job_takes_an_edit_with_a_warning_if_the_user_resumes_it(job):
+    job.start()
+    job.edit("train.py")
+    job.start(2, requested=2, strict=True)
+    assert job.reported_edits == []
+    assert "train.py was edited" in job.warnings[0]

@@ -101,3 +101,9 @@ def test_a_job_that_holds_a_command_is_no_new_run_if_a_launch_may_resume(make_ru
 
 def test_a_long_command_that_needs_no_change_is_not_repeated(next_line):
     assert next_line("zrun train.py" + " --long 1" * 150, repeat_command(None, 1)) == "run the same command to resume"
+
+
+@pytest.mark.parametrize(("resume", "is_advised"), [([], True), ([("resume", "")], False)])
+def test_the_advice_repeats_allowed_code_only_for_a_job_that_was_launched_so(resume, is_advised):
+    typed = torchrun_form.describe_typed([*resume, ("allow-changed", "code")], ["train.py"], says_run=False)
+    assert ("--allow-changed code" in typed) == is_advised

@@ -105,7 +105,7 @@ class Edits:
         untrained = list_untrained(self._entries)
         # A fault in a requeue's set-up must not get its edits past the rule.
         is_requeue = origin.requested == origin.attempt or origin.requested in untrained
-        if is_requeue and self._rank.is_fatal(EDITED_TRAINING) and not self._are_edits_accepted(origin):
+        if is_requeue and not self._are_edits_accepted():
             trained = max(earlier - untrained, default=0)
             # A deleted file may have lain on the disk of the earlier allocation.
             edited = self.changes.edited if trained == max(earlier) else compare(trained, has_late=False).edited
@@ -113,9 +113,12 @@ class Edits:
             self.unaccepted = [file for file in edited if not is_just_written(file, began_at)]
         return is_automatic
 
-    def _are_edits_accepted(self, origin: ProcessOrigin) -> bool:
-        is_allowed = "code" in self._rank.settings.allow_changed
-        return is_allowed or reads.exists(RunFolder(origin.run_dir).accepted_edits_marker)
+    def _are_edits_accepted(self) -> bool:
+        """Whether the user has asked for this attempt, or allows any edit."""
+        rank = self._rank
+        if "code" in rank.settings.allow_changed or not rank.is_fatal(EDITED_TRAINING):
+            return True
+        return not rank.is_automatic_restart and reads.exists(RunFolder(self._locate().run_dir).accepted_edits_marker)
 
     def has_edits_since(self, attempt: int) -> bool:
         """Whether the job has taken a file that was edited or deleted after `attempt` had begun."""
@@ -171,7 +174,10 @@ class Edits:
         _edited[:] = changes.files
         if changes.files and "code" not in self._rank.settings.allow_changed:
             what = changes.describe(env.get(env.JOB), "since the previous attempt")
-            FoundRisk(Risk.CODE_CHANGED, what).report(self._rank)
+            if self._rank.settings.strict and self._are_edits_accepted():
+                self._rank.warn(what)  # a risk would end the job
+            else:
+                FoundRisk(Risk.CODE_CHANGED, what).report(self._rank)
 
     def _locate(self) -> ProcessOrigin:
         return ProcessOrigin(

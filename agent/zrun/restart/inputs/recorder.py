@@ -256,7 +256,7 @@ class InputRecorder:
             self._catch_up()
         is_code = is_module or file.endswith(".py")
         is_given = is_code or file in self.selection.named
-        if not is_code and self._is_output(file, made_at):
+        if not is_code and (self._is_output(file, made_at) or self.selection.is_of_checkpoint(file)):
             return
 
         is_source = not is_late and (is_code or self.selection.may_be_source(file))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core import env
-from zrun.formats.script_saves.file_types import Kind, is_cache, kind_of_name
+from zrun.formats.script_saves.file_types import Kind, is_cache, is_named_checkpoint, kind_of_name, may_accompany
 from zrun.watch.process import own_modules
 
 _MOST_NAMED: Final = 256
@@ -99,6 +99,12 @@ class InputSelection:
         path = Path(file)
         is_checkpoint = kind_of_name(path) is not Kind.OTHER or b"/data.pkl" in beginning[:_ARCHIVE_HEADER_BYTES]
         return not is_checkpoint and "cache" not in f"{path.parent.name}/{path.name}".lower()
+
+    def is_of_checkpoint(self, file: str) -> bool:
+        """Whether a small file accompanies a checkpoint in its folder, as in `checkpoint-500/config.json`."""
+        path = Path(file)
+        is_in_checkpoint = is_named_checkpoint(path.parent) and f"{path.parent}/" not in self.roots
+        return is_in_checkpoint and may_accompany(path) and file not in self.named
 
     def needs_own_reader(self, file: str) -> bool:
         """Whether the file is an input only if the user's own code reads it, as a prompt. No argument names it."""

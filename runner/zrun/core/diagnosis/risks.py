@@ -72,7 +72,7 @@ TRAINING_FAULTS: Final = frozenset({"replicas-diverged", "data-differs-across-ra
 """These say that the training itself is wrong, whether or not it ever resumes."""
 _NOT_IN_SESSION: Final = frozenset({"variable-not-saved", "counter-not-restored", "backward-loss-differs"})
 """These are inferred from what a script has not given to its Session."""
-ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS, NOT_PUT_BACK, "code-changed"}
+ONLY_REPORTED: Final = _NOT_IN_SESSION | {OUTSIDE_RANKS, NOT_PUT_BACK}
 """These end no job, even a strict one."""
 _PARTS: Final = ("weights", "optimizer", "data")
 NEWEST: Final = "newest"

@@ -15,6 +15,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.host.private_files import append_lines, read_plain
+from zrun.core.ipc.rank_secrets import declared_secrets
 from zrun.core.strings.credentials import hide_in_text
 from zrun.core.strings.redact import LONG_LINE, looks_secret
 
@@ -57,8 +58,8 @@ def _find_suspect_lines(content: bytes) -> set[str]:
 
 @functools.cache
 def _list_secret_values() -> list[bytes]:
-    variables = env.snapshot().items()
-    return [os.fsencode(value) for name, value in variables if looks_secret(name) and len(value) >= LONG_LINE]
+    likely = [value for name, value in env.snapshot().items() if looks_secret(name) and len(value) >= LONG_LINE]
+    return [os.fsencode(value) for value in (*likely, *declared_secrets().values()) if value]
 
 
 def append(node_dir: Path, contents: Mapping[str, bytes]) -> None:

@@ -192,6 +192,8 @@ def describe_typed(pairs: list[tuple[str, str]], program: list[str], *, says_run
     Return "" if it may hold a secret, or if a scheduler runs it: typed by hand, it would start outside its allocation.
     """
     words = ["zrun", "run"] if says_run else ["zrun"]
+    if "resume" in dict(pairs):  # the option was meant for this command alone
+        pairs = [pair for pair in pairs if pair != ("allow-changed", "code")]
     for name, value in pairs:
         if name in PARSER.flags and name != "fresh":
             words.append(f"--{name}")
