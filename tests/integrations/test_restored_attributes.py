@@ -24,7 +24,7 @@ from torch import nn
 
 from zrun.core.guard import Guard
 from zrun.core.ipc.settings import RankSettings
-from zrun.restart.inputs import hooks as input_hooks
+from zrun.restart.inputs import edits as input_edits
 from zrun.state.attributes import clocks
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.attributes.attributes import Attributes
@@ -437,13 +437,13 @@ def test_after_any_edit_the_overwritten_attributes_are_named(warnings, monkeypat
     held = follow(Callback(weights=torch.ones(2), same=torch.ones(2)))
     restore(held, Callback(weights=torch.zeros(2), same=torch.ones(2)))
     assert warnings == []  # it may be unseeded
-    monkeypatch.setattr(input_hooks, "_edited", ["train.py"])
+    monkeypatch.setattr(input_edits, "_edited", ["train.py"])
     restore(held, Callback(weights=torch.zeros(2), same=torch.ones(2)))
     assert "their saved values again: Callback.weights. " in warnings[0]
 
 
 def test_an_edit_of_an_epochs_hook_is_named_but_not_a_counter(warnings, monkeypatch):
-    monkeypatch.setattr(input_hooks, "_edited", ["train.py"])
+    monkeypatch.setattr(input_edits, "_edited", ["train.py"])
     first, second = (Callback(steps=0, losses=[], best=None, weight=0.0) for _ in range(2))
     held, resumed = follow(first), follow(second)
     vars(first).update(steps=5, losses=[torch.ones(2)], best=0.1, weight=0.5)
