@@ -10,6 +10,7 @@ NAMED = {
     "reference/capture-loop.md": "--capture-loop",
     "reference/checkpoints.md": "zrun save",
     "reference/cluster.md": "deploy/systemd",
+    "reference/edits.md#running-in-a-copy-of-the-code": "copy_code",
     "reference/faults.md#classes-and-budgets": "`hardware`",
     "reference/hooks.md": "disable_hooks",
     "reference/job-files.md#launching-again": "--fresh",

@@ -76,7 +76,7 @@ def test_the_table_covers_every_attribute_of_the_job() -> None:
     def attributes(block: Block) -> set[str]:
         return {name for one in block.fields for name in one.attribute_names}
 
-    assert attributes(JOB) | {"allow_changed", "torchrun", "active_python", "has_own_seed"} == set(
+    assert attributes(JOB) | {"allow_changed", "torchrun", "active_python", "has_own_seed", "code_copy"} == set(
         JobSpec.__struct_fields__
     )
     for one in JOB.fields:

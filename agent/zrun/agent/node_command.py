@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from zrun.core import env
+from zrun.core.moves import Move
 from zrun.core.storage import reads
 from zrun.core.strings import credentials
 from zrun.core.strings.text import map_leaves
@@ -56,9 +57,8 @@ class NodeCommand:
         hidden, values = hide_credentials(spec)
         env.set_or_unset(values)
         fields = {name: getattr(hidden, name) for name in _OWN_FIELDS}
-        self._command_file.write_bytes(
-            msgspec.json.encode({"spec": fields, "run_dir": str(run_dir), "patience_s": patience_s})
-        )
+        settings = {"spec": fields, "run_dir": str(run_dir), "patience_s": patience_s, "code_copy": spec.code_copy}
+        self._command_file.write_bytes(msgspec.json.encode(settings))
 
     def is_for(self, config: JobConfig) -> bool:
         """Whether `config` is still the job that this node's command has joined.
@@ -74,6 +74,10 @@ class NodeCommand:
 
     def apply(self, config: JobConfig) -> JobConfig:
         stored = self._settings["spec"]
+        # This node's command may have a copy of its own. All ranks work in the first node's, as in one shared project.
+        if own_copy := self._settings.get("code_copy"):
+            shared_copy = config.spec.get("code_copy")
+            stored = Move(own_copy["root"], shared_copy["root"] if shared_copy else own_copy["project"]).apply(stored)
         values = {name: value for name, value in env.snapshot().items() if name.startswith(credentials.PREFIX)}
         return msgspec.structs.replace(
             config,

@@ -101,7 +101,7 @@ def _inherit(spec: JobSpec, context: CommandContext, launch: Launch) -> JobSpec:
     defaults = spec_to_dict(JobSpec(spec.name, spec.run))
     merged = spec_to_dict(spec)
     for name, value in context.fields.items():
-        if isinstance(value, dict):  # a section, such as `checkpoint`, is merged field by field
+        if isinstance(defaults[name], dict):  # a section, such as `checkpoint`, is merged field by field
             merged[name] |= {key: inner for key, inner in value.items() if inner != defaults[name][key]}
         elif value != defaults[name]:
             merged[name] = value

@@ -3,6 +3,7 @@
 `decode` supplies every key that a file lacks: with the default in `IfAbsent`, or else with an empty value.
 """
 
+from pathlib import Path
 from typing import Annotated
 
 from typing_extensions import TypedDict
@@ -14,6 +15,7 @@ from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import StatusView, decode, decode_status
 from zrun.decisions.views.schema import IfAbsent, JobProgress
+from zrun.formats.code_copies import STORE
 
 
 class StoredCheckpoint(TypedDict):
@@ -28,6 +30,13 @@ class StoredTorchrun(TypedDict):
     taken_over: bool
     is_stage: bool
     options: dict[str, str]
+
+
+class StoredCodeCopy(TypedDict):
+    folder: str
+    root: str
+    project: str
+    alias: str
 
 
 class StoredPreempt(TypedDict):
@@ -67,6 +76,7 @@ class StoredSpec(TypedDict):
     placement: StoredPlacement
     notify: list[StoredNotify]
     torchrun: StoredTorchrun | None
+    code_copy: StoredCodeCopy | None
 
 
 class StoredProcess(TypedDict):
@@ -130,3 +140,10 @@ def read_launches(folder: RunFolder) -> list[str]:
 
 def read_coordinator(folder: RunFolder) -> CoordinatorAddress:
     return decode(CoordinatorAddress, read_json(folder.coordinator_address_file))
+
+
+def find_code_copy(run: RunFolder) -> Path | None:
+    """Return the folder of the run's copy of its code. It is beside the run, wherever that lay when it was stored."""
+    stored = read_spec(run)["code_copy"]
+    name = Path(stored["folder"]).name if stored else ""
+    return run.root.parent / STORE / name if name.strip(".") else None

@@ -57,7 +57,7 @@ _WITH_STATE: Final = Effect(Script.SESSION | Script.TRAINER | Script.CAPTURED)
 
 _FOR_ANY_SCRIPT: Final = """
     version name nodes nproc_per_node run workdir setup env secrets python launcher once_per_node numa_binding seed
-    observe disable_hooks image notify max_duration stop_grace plan labels
+    copy_code observe disable_hooks image notify max_duration stop_grace plan labels
     standby.enabled standby.cuda standby.max_memory standby.paced
     resources.gpus resources.cpus resources.memory resources.shm resources.disk
     placement.hosts placement.exclude placement.labels placement.spares placement.interface placement.gather

@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+COPY_SITE: Final = Path(__file__).absolute().parent / "command" / "copy_site"
+"""The PYTHONPATH entry of a job that runs in a copy of its project."""
 RANK_PATH: Final = Path(__file__).absolute().with_name("rank-path")
 """With this folder on its path, any interpreter can import zrun."""
 _RECEIPTS: Final = ("pipx_metadata.json", "uv-receipt.toml")

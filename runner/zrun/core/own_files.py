@@ -21,7 +21,7 @@ def find_own_paths(top: Path) -> Iterator[Path]:
     `top` itself is never one of them: whoever names a run directory, or a checkpoint in one, means it.
     """
     for parent, folders, files in os.walk(top):
-        own_folders = [name for name in folders if _is_own_folder(Path(parent, name))]
+        own_folders = [name for name in folders if is_own_folder(Path(parent, name))]
         own_files = list(filter(_HIDDEN_NAME.fullmatch, files))
         if _holds_drills(Path(parent)):
             own_folders += filter(_DRILL.fullmatch, folders)
@@ -33,14 +33,14 @@ def find_own_paths(top: Path) -> Iterator[Path]:
 
 def is_own_below(top: Path, path: Path) -> bool:
     """Whether `path` is, or lies in, one of the paths that `find_own_paths(top)` yields."""
-    return any(_is_own_folder(entry) or _is_drill(entry) for entry in (path, *path.parents) if top in entry.parents)
+    return any(is_own_folder(entry) or _is_drill(entry) for entry in (path, *path.parents) if top in entry.parents)
 
 
 def _is_drill(path: Path) -> bool:
     return _holds_drills(path.parent) and (path.name == ".gitignore" or bool(_DRILL.fullmatch(path.name)))
 
 
-def _is_own_folder(path: Path) -> bool:
+def is_own_folder(path: Path) -> bool:
     if path.name == ".submitted":  # the job files that the Python client has written
         return _is_unversioned(path)
     return bool(_HIDDEN_NAME.fullmatch(path.name)) or _is_run_directory(path)

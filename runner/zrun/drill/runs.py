@@ -325,6 +325,8 @@ def _command(request: DrillRequest, runs: Path, overrides: Sequence[str]) -> lis
     name = request.spec.name[: _LONGEST_NAME - len(_NAME_SUFFIX)] + _NAME_SUFFIX
     launch_words = ["--name", name] if request.file is None else ["launch", str(request.file)]
     words = [*_ZRUN, *launch_words, "--run-dir", str(runs), *request.options]
+    if request.spec.copy_code:  # the drill protects and compares the script's files in the project
+        overrides = [*overrides, "copy_code=false"]
     # These come last, so that no user override can select the job's real name or checkpoints.
     for setting in (f"name={name}", f"checkpoint.dir={_CHECKPOINTS}", *overrides):
         words += ["--set", setting]

@@ -8,6 +8,7 @@ Starting a run:
 
     start/                  prepares a run here, or submits it to Slurm or to a standing coordinator
     supervisor/             the process that keeps a run's coordinator and agents alive
+    code_copies/            gives a job with `copy_code` a copy of its project
     streams/                routes the ranks' output as torchrun would
     runs.py                 finds, creates and locks run directories
     holders.py              finds out whether another launch holds a run, and takes it once none does

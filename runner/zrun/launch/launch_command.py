@@ -26,6 +26,7 @@ from zrun.launch.choice.records import LaunchRequest, PastRun
 from zrun.launch.command_record import CommandRecord
 from zrun.launch.same_command import Command
 from zrun.migrations import launch_records
+from zrun.spec.copied_job import to_project
 from zrun.spec.identity.invocation import Caller, Invocation
 from zrun.spec.identity.values import Differences
 from zrun.spec.job import JobSpec
@@ -38,7 +39,10 @@ def describe(spec: JobSpec, context: CommandContext, began: float) -> Invocation
     """Describe the launch that this process was started for. Its command began at `began`."""
     words = _command_words(context)
     variables = env.snapshot()
-    caller = Caller(words, Path(context.workdir), frozenset(changed_variables(context, variables)))
+    workdir = context.workdir
+    if spec.code_copy is not None:  # a further node may give the same command in another copy
+        workdir, *words = to_project(spec.code_copy).apply([workdir, *words])
+    caller = Caller(words, Path(workdir), frozenset(changed_variables(context, variables)))
     return Invocation.of(spec, variables, began, caller)
 
 

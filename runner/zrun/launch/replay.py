@@ -21,6 +21,7 @@ from zrun.formats.batches.index import DataFacts
 from zrun.formats.checkpoint import start_seed
 from zrun.launch.start import credentials
 from zrun.migrations.spec import read_stored_spec
+from zrun.spec.copied_job import copy_variables, in_copy
 from zrun.spec.job import JobSpec, spec_from_dict
 
 
@@ -34,7 +35,7 @@ def replay_batch(run: RunFolder, facts: DataFacts, skip: list[str], batch: str, 
     except ValueError as error:
         raise UsageError(str(error)) from error
 
-    spec = credentials.supply(spec_from_dict(read_stored_spec(run)))
+    spec = in_copy(credentials.supply(spec_from_dict(read_stored_spec(run))))
     left_out = sorted({*facts.skip, *skip})
     # For a stream, `ended` has the length of each finished epoch.
     request = {"batch": batch, "ended": facts.ended, "debug": debug, "seed": read_json(run.seed_file).get("seed", 0)}
@@ -61,6 +62,7 @@ def _environment(run: RunFolder, spec: JobSpec, left_out: list[str]) -> dict[str
     shell_variables, _ = env.without_launcher_variables(env.snapshot())
     job_variables, _ = env.without_launcher_variables(spec.env, asked=True)
     variables = shell_variables | job_variables
+    variables |= copy_variables(spec, variables)
     settings = RankSettings(seed=spec.seed, rng=spec.rng, resume="never", save_initial=False, quarantined=left_out)
     settings = replace(settings, disable_hooks=spec.disable_hooks, is_shell_line=spec.is_shell_line)
     settings = replace(settings, seed_explicit=spec.seed_explicit, has_own_seed=spec.has_own_seed)

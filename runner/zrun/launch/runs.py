@@ -24,6 +24,7 @@ from zrun.formats.inputs import record, versions
 from zrun.formats.inputs.contents import KeptContents
 from zrun.formats.inputs.summary import hash_changed
 from zrun.launch import moved_runs, skim
+from zrun.launch.repeats import originals
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.migrations.input_records import read_inputs
@@ -166,10 +167,15 @@ def check_secrets(names: list[str]) -> None:
 # The files that a run has read
 
 
-def edited_sources(folder: RunFolder) -> list[str]:
-    """List the modules and settings files that differ from those that the run has read."""
+def edited_sources(folder: RunFolder, *, in_project: bool = False) -> list[str]:
+    """List the modules and settings files that differ from those that the run has read.
+
+    If it runs in a copy of its code, `in_project` compares the originals.
+    """
     inputs = read_inputs(folder)
     digests = moved_runs.translate(folder, inputs.unwritten_sources)
+    in_place_of = originals.find_edited(folder, digests) if in_project else {}
+    digests = {in_place_of.get(file, file): digest for file, digest in digests.items()}
     # A missing file was temporary, or the script will fail without it.
     changed = [file for file, digest in hash_changed(digests).items() if digest is not None]
     readings = {entry["digest"]: entry for entry in inputs.entries if entry["event"] == record.READ}

@@ -479,7 +479,10 @@ class CommandRun(StoredRun):
             return []
         # The contents of files that the command itself has written are part of its identity.
         compared = self.command.invocation.written_files(Path(self.command.spec.workdir))
-        return [file for file in runs.edited_sources(self.folder) if Path(file) not in compared]
+        # A requeue does not renew a copy of the code, and a launch's command has done so already.
+        slurm = self.command.slurm
+        in_project = self.command.spec.code_copy is None and not (slurm and slurm.requeue_count)
+        return [file for file in runs.edited_sources(self.folder, in_project=in_project) if Path(file) not in compared]
 
     @property
     def deleted_output_folders(self) -> list[str]:

@@ -18,7 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from zrun.client import credential_store, slurm_commands, slurm_queue, slurm_record
+from zrun.client.runs_folder import default_runs_folder
 from zrun.client.slurm_record import SlurmRecord, Submission
+from zrun.client.stored import read_spec
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import atomic_files
@@ -29,8 +31,9 @@ from zrun.core.run_dir import RunFolder
 from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.supervisor import slurm_job
+from zrun.migrations.spec import read_stored_spec
 from zrun.spec import file_credentials
-from zrun.spec.job import JobSpec
+from zrun.spec.job import CodeCopy, JobSpec, spec_from_dict
 
 _JOB_FILE: Final = "slurm-job-file.json"
 _CLOCK_SLACK_S: Final = 2.0
@@ -61,6 +64,16 @@ def find_submitted(runs_dir: Path) -> RunFolder | None:
     """Return the run for which zrun has submitted the enclosing Slurm job."""
     newest = next(filter(is_left_to_us, _own_runs(runs_dir)), None)
     return newest if newest is not None and slurm_record.read_submission(newest) else None
+
+
+def find_waiting_copy(run_dir: Path | None, file: Path) -> CodeCopy | None:
+    """Return the copy of the code in which the enclosing Slurm job is to begin or continue a run."""
+    job = slurm_job.from_env()
+    if job is None or (run_dir is None and not job.requeue_count):  # zrun's own batch script passes --run-dir
+        return None
+    waiting = filter(is_left_to_us, _own_runs(run_dir or default_runs_folder(file.parent)))
+    with_copy = next((folder for folder in waiting if read_spec(folder)["code_copy"]), None)
+    return None if with_copy is None else spec_from_dict(read_stored_spec(with_copy)).code_copy
 
 
 def _own_runs(runs_dir: Path) -> list[RunFolder]:

@@ -54,6 +54,8 @@ def render(request: RenderRequest) -> RenderResult:
 
 def job_spec(request: RenderRequest, flags: dict[str, str]) -> dict[str, Any]:
     """Return the `spec` of the Indexed Job, which has one pod for each node and each spare."""
+    if request.spec.copy_code:
+        raise UsageError("copy_code does not work on Kubernetes", "remove it; the job's image is its copy of the code")
     cluster = ClusterConfig(**{name: flags[f"--{name}"] for name in ("coordinator", "claim") if f"--{name}" in flags})
     pod = build_pod(request.spec, cluster, request.file.read_text("utf-8"), launch_options(request, flags))
     if "--pod-template" in flags:

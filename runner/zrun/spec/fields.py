@@ -557,6 +557,12 @@ JOB: Final = Block(
         ),
         Field("workdir", PATH, "The ranks' working directory, relative to the job file."),
         Field(
+            "copy_code",
+            BOOLEAN,
+            "Run the job in a copy of its project, so that later edits do not reach it "
+            "(docs/reference/edits.md#running-in-a-copy-of-the-code).",
+        ),
+        Field(
             "setup",
             Commands(),
             "Commands that bash runs before a node's first attempt. The ranks get the variables that the commands "

@@ -327,6 +327,19 @@ class Torchrun(_Data, frozen=True):
     """The job is one line of a shell script, and so gets a seed of its own even without `has_own_seed`."""
 
 
+class CodeCopy(_Data, frozen=True):
+    """The copy in which a job with `copy_code` runs (formats/code_copies.py). It has no form in a job file."""
+
+    folder: str
+    root: str
+    """The project's counterpart, inside `folder`."""
+    project: str
+    alias: str = ""
+    """The project's path as the user has spelled it, if that has links."""
+    uv_project: str = ""
+    """The project's folder with the job's pyproject.toml."""
+
+
 class JobSpec(_Data, frozen=True):
     """A resolved job. Names match docs/reference/job-yaml.md; durations end in `_s`, and sizes in `_bytes`."""
 
@@ -384,6 +397,9 @@ class JobSpec(_Data, frozen=True):
     """`run` is a command as the user would type it, so it gets none of torchrun's variables."""
     active_python: str | None = None
     """The Python that was active at the launch, if pipx or `uv tool` has installed zrun. A resume keeps it."""
+    copy_code: bool = False
+    code_copy: CodeCopy | None = None
+    """Set once the copy is made. The other fields keep the project's paths; see copied_job.py."""
 
     @property
     def credential_names(self) -> list[str]:

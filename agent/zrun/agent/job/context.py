@@ -24,6 +24,7 @@ from zrun.core.errors import LaunchError
 from zrun.core.host.storage_thread import StorageStalledError
 from zrun.core.strings.redact import Redactor
 from zrun.formats.logs.process_log import read_tail
+from zrun.spec.copied_job import in_copy
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.order import JobConfig
 
@@ -39,7 +40,7 @@ class Job(ABC):
     machine: NodeMachine
 
     def __init__(self, config: JobConfig, node: str, boot: str, log: FilteringBoundLogger) -> None:
-        self.submitted_spec = spec_from_dict(config.spec)
+        self.submitted_spec = in_copy(spec_from_dict(config.spec))
         self.config = config
         self.node = node
         self.boot = boot

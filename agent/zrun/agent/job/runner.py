@@ -39,6 +39,7 @@ from zrun.core.ipc.shim_start import start_shim
 from zrun.core.storage.path import parse_location
 from zrun.decisions.hang.patience import NCCL_TIMEOUT_S
 from zrun.formats.checkpoint import pruning
+from zrun.spec.copied_job import in_copy
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.final_report import write_final_report
 from zrun.wire.metrics import ChartData, sends_chart_data
@@ -130,7 +131,7 @@ class JobRunner(Job):
 
         Raises msgspec.ValidationError without changing anything.
         """
-        self.submitted_spec = spec_from_dict(config.spec)
+        self.submitted_spec = in_copy(spec_from_dict(config.spec))
         self.config = msgspec.structs.replace(config, secrets=config.secrets or self.config.secrets)
         self.redactor = self.redactor.with_secrets(config.secrets.values())
         self.feed(self._spec_event())

@@ -39,6 +39,8 @@ INHERITED_FIELDS: Final = (
     "secrets",
     "labels",
     "notify",
+    "copy_code",
+    "code_copy",
 )
 """The fields of a command's job that also apply to each of its launches."""
 _ZRUNS_VARIABLES: Final = ("PYTHONPATH", "PYTHONHOME", "XDG_STATE_HOME", env.DRILL)

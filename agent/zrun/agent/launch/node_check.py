@@ -20,6 +20,7 @@ from zrun.core.errors import LaunchError
 from zrun.core.host.ports import free_port
 from zrun.core.interpreters import default_python
 from zrun.core.strings.redact import Redactor
+from zrun.spec.copied_job import in_copy
 from zrun.spec.job import JobSpec, spec_from_dict
 from zrun.wire.node_check import STAGES, STARTUP_S, CheckOutcome, CheckStage, PairCheck
 from zrun.wire.order import Examine, JobConfig, LaunchPlan, Peer
@@ -38,7 +39,7 @@ async def run_check(
 
     # A check for `zrun doctor` belongs to no job, and so has no config.
     default_spec = JobSpec("check", [], python=request.python or default_python(), workdir=request.workdir or ".")
-    spec = spec_from_dict(config.spec) if config else default_spec
+    spec = in_copy(spec_from_dict(config.spec)) if config else default_spec
     try:
         variables = _environment(check, spec, config.env if config else env.snapshot())
         port = check.port or free_port()

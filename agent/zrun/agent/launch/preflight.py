@@ -35,6 +35,11 @@ def check_script(spec: JobSpec, python: str) -> None:
 def check_workdir(spec: JobSpec) -> None:
     """Raise LaunchError unless the working directory is accessible."""
     workdir = Path(spec.workdir)
+    if spec.copy_code and spec.code_copy is None:
+        raise LaunchError("a standing coordinator cannot copy a job's code", "remove copy_code")
+    if spec.code_copy is not None and not workdir.is_dir():
+        why = f"the job's copy of its code, {workdir}, is not on this node"
+        raise LaunchError(why, "with copy_code, all nodes must share the folder of the runs; see --run-dir")
     if not workdir.is_dir():
         raise LaunchError(
             f"workdir {workdir} is not a directory on this node", "set workdir to a directory that exists on every node"

@@ -26,6 +26,7 @@ from zrun.core.interpreters import RANK_PATH
 from zrun.core.ipc.peer_snapshots import Peers, key_for
 from zrun.core.split_runs import locate_for_writing
 from zrun.core.strings.credentials import PREFIX as CREDENTIAL_PREFIX
+from zrun.spec.copied_job import copy_variables
 from zrun.spec.job import JobSpec, Torchrun
 from zrun.wire.order import LaunchPlan
 
@@ -62,6 +63,7 @@ def environment(
     variables |= {**job_variables, **env.without_zrun_variables(secrets), **credentials}
 
     _configure_python(variables, spec, job_sets_path="PYTHONPATH" in job_variables)
+    variables |= copy_variables(spec, variables)
     variables |= _attempt_variables(spec, plan, paths)
     variables[env.SETTINGS] = settings(spec, plan, credentials).to_json()
     variables |= _gpu_variables(spec, plan, submitted)

@@ -42,7 +42,8 @@ class InputSelection:
     def __init__(self, named: Iterable[str], roots: Iterable[str]) -> None:
         self.named = frozenset(named)
         self.roots = tuple(os.path.join(root, "") for root in roots)  # noqa: PTH118 - with a final slash
-        self._projects = tuple(os.path.join(_find_project(Path(root)), "") for root in self.roots)  # noqa: PTH118
+        places = (*self.roots, *env.select([env.PROJECT]).values())  # a job in a copy may still read the original
+        self._projects = tuple(os.path.join(_find_project(Path(place)), "") for place in places)  # noqa: PTH118
         folders = (name for name in sorted(self.named)[:_MOST_NAMED] if _is_own_folder(name))
         self._projects += tuple(f"{path}/" for folder in folders for path in (folder, os.path.realpath(folder)))
 

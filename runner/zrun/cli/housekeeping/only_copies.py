@@ -22,6 +22,7 @@ from zrun.core.states import JobState
 from zrun.formats.checkpoint import drafts
 from zrun.formats.checkpoint.directory import CONTROL, CheckpointInfo, scan
 from zrun.formats.checkpoint.manifest import MANIFEST
+from zrun.formats.code_copies import STORE
 from zrun.formats.script_saves.ledger import FINAL_WEIGHTS, Ledger
 
 _PRESERVED: Final = "preserved"
@@ -101,7 +102,8 @@ def _checkpoint_directories(folder: RunFolder, deleted: Collection[Path]) -> lis
     """Return the checkpoint directories among `deleted`. A resume may have changed `checkpoint.dir`."""
     # Each of these files lies at DIRECTORY/CHECKPOINT/FILE, or at DIRECTORY/DRAFT/FILE.
     files = (path for path in deleted if path.name == MANIFEST or drafts.has_draft_name(path.parent))
-    relative = (path.relative_to(folder.root) for path in files)
+    of_run = (path for path in files if STORE not in path.parts[len(folder.root.parts) - 1 :])
+    relative = (path.relative_to(folder.root) for path in of_run)
     # Ignore what lies in zrun's own records (CONTROL, which is `.zrun`), or among the preserved files.
     in_use = (path for path in relative if {CONTROL, _PRESERVED}.isdisjoint(path.parts))
     return sorted({folder.root / path.parent.parent for path in in_use})

@@ -1,7 +1,7 @@
 """Works out what deleting a run frees and what it must spare, and deletes it.
 
-Only the run directory is touched, and a split run's folder in its project. Links are never followed, and file systems
-mounted inside them are left alone.
+Only the run directory is touched, a split run's folder in its project, and the run's copy of its code. Links are never
+followed, and file systems mounted inside them are left alone.
 
 `zrun rm` and `zrun clean` call `find_obstacle`, `plan_removal` and `Removal.execute`, in that order. A checkpoint is
 spared if `zrun ckpt pin` has *pinned* it, or if it has *added files*, which zrun has not written. The *control folder*,
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from zrun.cli.housekeeping import code_copies
 from zrun.client import registry, slurm_queue, unlisted_runs
 from zrun.client.lookup import coordinator_responds
 from zrun.client.stored import read_spec, read_state
@@ -31,6 +32,7 @@ from zrun.formats.checkpoint import frozen_store
 from zrun.formats.checkpoint.added_files import describe_added, find_added
 from zrun.formats.checkpoint.directory import CONTROL, folder_name, parse_step
 from zrun.formats.checkpoint.manifest import MANIFEST
+from zrun.formats.code_copies import RECORD
 from zrun.launch import holders
 
 _NEEDED_BY_SPARED_CHECKPOINTS: Final = ("pins", frozen_store.FOLDER)
@@ -153,10 +155,15 @@ def plan_removal(folder: RunFolder) -> Removal:
     """List what can be deleted. Raises OSError if part of the directory is unreadable, because it may hold a pin."""
     spared: dict[Path, str] = {}
     paths = [path for root in list_roots(folder) for path in (*_walk(root, spared), root)]  # also fills `spared`
+    if (copy := code_copies.find_copy(folder)) is not None:
+        if reason := code_copies.explain_results(copy):
+            spared[copy] = reason
+        elif not code_copies.is_used(copy, besides=folder):
+            paths = [*_list_copy(copy, spared), *paths]
     # A spared path needs its parent folders, and the files by which commands find the run.
     needed_by_spared = {parent for path in spared for parent in path.parents}
     if spared:
-        needed_by_spared.update(_identifying_files(folder))
+        needed_by_spared.update((folder.root, *_identifying_files(folder)))
         if (in_project := split_runs.find_project_folder(folder.root)) is not None:
             link = folder.root / read_spec(folder)["checkpoint"]["dir"]
             needed_by_spared.update((link, *link.parents, folder.root, RunFolder(in_project).gitignore))
@@ -168,6 +175,19 @@ def plan_removal(folder: RunFolder) -> Removal:
     # Hard links count once.
     sizes = {(stat.st_dev, stat.st_ino): stat.st_blocks * 512 for stat in map(os.lstat, paths)}
     return Removal(folder, paths, sum(sizes.values()), {path: why for path, why in spared.items() if why})
+
+
+def plan_copy_removal(copy: Path) -> Removal:
+    """List what can be deleted of a copy of the code that has no run. Raises OSError."""
+    spared = {copy: reason} if (reason := code_copies.explain_results(copy)) else {}
+    paths = [] if spared or code_copies.is_used(copy) else _list_copy(copy, spared)
+    return Removal(RunFolder(copy), paths, sum(path.lstat().st_blocks * 512 for path in paths), spared)
+
+
+def _list_copy(copy: Path, spared: dict[Path, str]) -> list[Path]:
+    """The record follows the tree, since without it the rest would count as results."""
+    paths = sorted(_walk(copy, spared), key=lambda path: path == copy / RECORD)
+    return [] if any(path.is_relative_to(copy) for path in spared) else [*paths, copy]
 
 
 def _identifying_files(folder: RunFolder) -> tuple[Path, ...]:

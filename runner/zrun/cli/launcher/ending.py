@@ -1,11 +1,12 @@
 """Prints the verdict of a job that a Viewer has followed, and adds what only the run directory can tell."""
 
 from zrun.cli.output import console
+from zrun.cli.output.copy_results import format_results
 from zrun.cli.output.display import Display
 from zrun.cli.output.verdict import format_ending
 from zrun.client.disk_use import is_deleted
 from zrun.client.lookup import Target
-from zrun.client.stored import read_spec
+from zrun.client.stored import find_code_copy, read_spec
 from zrun.core.resume_advice import TYPED, repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FaultClass, JobState
@@ -23,6 +24,8 @@ def print_verdict(target: Target, verdict: StatusView, display: Display) -> None
         lines = format_ending(verdict, f"zrun logs {target.job}", command)
     else:
         lines = format_ending(verdict, str(folder.root), command, is_deleted)
+        if (copy := find_code_copy(folder)) is not None:
+            lines += format_results(copy)
 
     node_fault = verdict["incident"] and last_incident(verdict)["code"] == FaultClass.NODE
     if node_fault and (error := target.crash_loop()):

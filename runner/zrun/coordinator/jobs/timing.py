@@ -38,6 +38,8 @@ _IGNORED_FIELDS: Final = {
     "labels",
     "allow_changed",
     "has_own_seed",
+    "copy_code",
+    "code_copy",
     "max_duration_s",
     "stop_grace_s",
     "preempt",

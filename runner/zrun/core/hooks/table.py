@@ -190,8 +190,13 @@ _PYTHON: Final = (
         "tree-removal",
         modules=("shutil",),
         installer="worker.startup.tree_removal:install",
-        without="a script that deletes a directory above the run directory may fail, because zrun writes there",
-        hooks=(Hook("rmtree", "Moves what zrun adds to the run directory out of the way"),),
+        without="a script may fail to delete a directory above the run directory, or one that `copy_code` has linked",
+        hooks=(
+            Hook(
+                "rmtree",
+                "Moves zrun's new files out of the way, and deletes a link in a copy of the code",
+            ),
+        ),
     ),
     Feature(
         "checkpoint-tracking",

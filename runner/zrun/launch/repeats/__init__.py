@@ -4,6 +4,7 @@ For any launch or resume:
 
     saved_work.py     whether the run has anything to continue from
     changed_inputs.py whether the user must decide, because its inputs have changed
+    originals.py      which files of the project to compare, if it runs in a copy of that
 
 For a job file (job_file.py):
 

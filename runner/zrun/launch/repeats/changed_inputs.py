@@ -17,12 +17,14 @@ from zrun.core.host.file_system import identify_container
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
 from zrun.core.states import FINAL
+from zrun.core.strings.text import map_leaves
 from zrun.formats.inputs import record as input_record
 from zrun.formats.inputs.comparison import InputChanges, find_changes_of_first_node, is_just_written
 from zrun.formats.inputs.samples import find_paths, size_of, take_sample
 from zrun.formats.inputs.summary import NamedFiles
 from zrun.launch import finished_launches, moved_runs
 from zrun.launch.choice.records import RunChoice
+from zrun.launch.repeats import originals
 from zrun.launch.repeats.saved_work import find_saved_work
 from zrun.migrations.input_records import read_inputs
 from zrun.spec.job import JobSpec
@@ -34,7 +36,7 @@ _MOST_FILES: Final = 32
 def record(folder: RunFolder, spec: JobSpec, began: float) -> None:
     """Take the named files as they are now. The command was given at `began`."""
     samples: dict[str, str] = {}
-    for key, path in _find_paths(spec).items():
+    for key, path in _find_paths(folder, spec).items():
         if len(samples) < _MOST_FILES and (sample := take_sample(path)):
             samples[key] = sample
     earlier = read_inputs(folder).named
@@ -70,15 +72,22 @@ def check(
         return choice
 
     # The ranks list the changes of the files that they have read, but not of those that only native code opens.
-    replaced = _find_replaced(folder, spec, inputs.named, written)
+    named = _find_paths(folder, spec)
+    entries = moved_runs.translate(folder, inputs.entries)
+    # This launch renews the run's copy of its code, unless a scheduler repeats it, or a command above it has done so.
+    if not (choice.is_requeue or choice.is_submitted or is_by_slurm or spec.code_copy):
+        paths = [*map(str, named.values()), *(entry["file"] for entry in entries if "file" in entry)]
+        in_place_of = originals.find_edited(folder, paths)
+        named = {key: Path(in_place_of.get(str(path), path)) for key, path in named.items()}
+        entries = map_leaves(entries, str, lambda text: in_place_of.get(text, text)) if in_place_of else entries
+    replaced = _find_replaced(folder, named, inputs.named, written)
     when = f"since {folder.job} began to train"
     if is_asked or choice.is_requeue or {"code", "data"} & set(spec.allow_changed):
-        read = {entry["file"] for entry in inputs.entries if entry["event"] == input_record.READ}
+        read = {entry["file"] for entry in entries if entry["event"] == input_record.READ}
         unread = InputChanges([file for file in replaced if file not in read])
         warning = unread.describe(folder.job, when) if unread.files else ""
         return replace(choice, warning=". ".join(filter(None, [choice.warning, warning])))
 
-    entries = moved_runs.translate(folder, inputs.entries)
     edited = find_changes_of_first_node(folder.root, entries, has_late=False).edited
     command_start = _include_batch_script(began)
     if files := sorted({*replaced, *(file for file in edited if not is_just_written(file, command_start))}):
@@ -87,15 +96,16 @@ def check(
     return choice
 
 
-def _find_paths(spec: JobSpec) -> dict[str, Path]:
+def _find_paths(folder: RunFolder, spec: JobSpec) -> dict[str, Path]:
+    spec = originals.as_it_runs(folder, spec)
     return find_paths(spec.run[1:], Path(spec.workdir))
 
 
-def _find_replaced(folder: RunFolder, spec: JobSpec, named: NamedFiles, written: Collection[Path]) -> list[str]:
+def _find_replaced(
+    folder: RunFolder, paths: dict[str, Path], named: NamedFiles, written: Collection[Path]
+) -> list[str]:
     candidates = [
-        path
-        for key, path in _find_paths(spec).items()
-        if key in named.at_launch and _is_replaced(folder, key, path, named)
+        path for key, path in paths.items() if key in named.at_launch and _is_replaced(folder, key, path, named)
     ]
     if not candidates:
         return []

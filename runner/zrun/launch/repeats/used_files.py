@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from zrun.client.stored import StoredSpec, read_launches
+from zrun.client.stored import StoredSpec, read_launches, read_spec
+from zrun.core.moves import Move
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.formats.inputs.summary import InputSummary
@@ -44,6 +45,10 @@ class UsedFiles:
             inputs.update(map(Path, read_inputs(folder).paths))
             files = map(Path, finished_launches.saved_files(folder))
             saves.update(file for file in files if not file.is_relative_to(folder.root))
+        if copy := read_spec(self.folder)["code_copy"]:  # the job file names the project's paths
+            move = Move(copy["root"], copy["alias"] or copy["project"])
+            inputs = {Path(move.apply(str(file))) for file in inputs}
+            saves = {Path(move.apply(str(file))) for file in saves}
         return inputs, saves
 
     def has_replaced_file(self, old_spec: StoredSpec, spec: JobSpec, inserted: frozenset[int]) -> bool:

@@ -31,6 +31,7 @@ from zrun.core.task_files import task_number_file
 from zrun.formats import other_runs
 from zrun.launch import holders, lost_runs, runs, slurm_runs
 from zrun.launch.choice.records import RunChoice
+from zrun.launch.code_copies import providing
 from zrun.launch.job_file import JobFile
 from zrun.launch.observer import RunObserver, has_unfinished_launch
 from zrun.launch.repeats.saved_work import find_saved_work
@@ -95,9 +96,16 @@ def prepare_run(
             return None
         _check_checkpoint_dir(spec, origin, choice)
 
+        command = origin if isinstance(origin, Command) else None
+        if choice.folder is None:
+            spec = providing.for_new_run(spec, origin.runs_dir, command)
         folder = choice.folder or create_run(spec, origin)
         lease = _take_run(spec, folder, choice)
         lock.callback(lease.release)  # in case of an error; by the start, the supervisor has it
+        if choice.folder is not None:  # its earlier processes are gone now, so their code may change
+            is_requeue = choice.is_requeue or (origin.slurm is not None and origin.slurm.requeue_count > 0)
+            is_by_scheduler = is_requeue or choice.is_submitted
+            spec = providing.for_earlier_run(spec, folder, is_renewed=not is_by_scheduler, command=command)
         is_new = choice.folder is None or _is_only_submitted(choice, folder)
         given_spec = spec
         spec = credentials.withhold(folder, spec)

@@ -17,9 +17,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from zrun.client import registry, slurm_commands, slurm_queue, slurm_record
 from zrun.client.slurm_record import SlurmRecord, Submission
-from zrun.client.stored import read_spec
+from zrun.client.stored import find_code_copy, read_spec
 from zrun.core import env
 from zrun.core.errors import UsageError
 from zrun.core.run_dir import RunFolder
@@ -28,6 +30,7 @@ from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
 from zrun.launch import runs
 from zrun.launch.choice.records import RunChoice
+from zrun.launch.code_copies import providing
 from zrun.launch.job_file import JobFile
 from zrun.launch.start import credentials
 from zrun.launch.start.access_token import secure_token
@@ -37,7 +40,15 @@ from zrun.launch.start.embedded import announce_choice, create_run, reject_other
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.render import slurm, slurm_flags
 from zrun.render.target import RenderRequest
-from zrun.spec.job import JobSpec, keep_data_limit, keep_milestones, keep_seeding, spec_from_dict, spec_to_dict
+from zrun.spec.job import (
+    CodeCopy,
+    JobSpec,
+    keep_data_limit,
+    keep_milestones,
+    keep_seeding,
+    spec_from_dict,
+    spec_to_dict,
+)
 from zrun.spec.secret_values import hide_credentials
 from zrun.spec.write import to_yaml
 
@@ -95,6 +106,7 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
             check_checkpoints(job_file.spec.checkpoint, job_file.spec.name, continued_job, fresh=job_file.fresh)
 
         script = _render(request)
+        planned = _with_copies(planned)
         folders = [choice.folder or create_run(job_file.spec, job_file) for job_file, choice in planned]
         try:
             accepted = _sbatch(script, slurm_flags.sbatch_arguments(request.spec))
@@ -102,6 +114,9 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
             # Remove only the directories that were created above.
             for folder in set(folders) - {choice.folder for choice in choices}:
                 shutil.rmtree(folder.root, ignore_errors=True)
+            for job_file, choice in planned:
+                if choice.folder is None:
+                    providing.discard_new(job_file.spec)
             raise
 
         for (job_file, choice), folder in zip(planned, folders, strict=True):
@@ -115,6 +130,22 @@ def submit(request: RenderRequest, job_files: Sequence[JobFile], agent_flags: li
             job_file.additions.write(folder)  # what the command line and the shell add to the job file
             accepted.record_in(folder, task, _describe_submission(spec, request.file, agent_flags))
         return folders
+
+
+def _with_copies(planned: list[tuple[JobFile, RunChoice]]) -> list[tuple[JobFile, RunChoice]]:
+    """Copy the code now, if the job asks for that, since it may change in the queue. An array's tasks share a copy."""
+    copies: dict[object, CodeCopy | None] = {}
+    with_copies = []
+    for job_file, choice in planned:
+        spec = job_file.spec
+        key = spec.workdir if choice.folder is None else find_code_copy(choice.folder)
+        if key not in copies and choice.folder is None:
+            copies[key] = providing.for_new_run(spec, job_file.runs_dir).code_copy
+        elif key not in copies and choice.folder is not None:
+            copies[key] = providing.for_earlier_run(spec, choice.folder, is_renewed=True).code_copy
+        spec = msgspec.structs.replace(spec, copy_code=copies[key] is not None, code_copy=copies[key])
+        with_copies.append((replace(job_file, spec=spec), choice))
+    return with_copies
 
 
 def resubmit(folder: RunFolder, before: Submission, spec: JobSpec, rollback: dict[str, Any], zrun: str) -> None:
@@ -157,6 +188,7 @@ def _announce_submitted(job_file: JobFile, choice: RunChoice) -> RunFolder:
     stored_spec = submission["spec"] if submission else {}
     kept = keep_milestones(keep_seeding(job_file.spec, stored_spec), stored_spec)
     current_spec = spec_to_dict(hide_credentials(keep_data_limit(kept, stored_spec))[0])
+    del current_spec["code_copy"]
     # The round trip fills in the defaults of any fields that the stored spec lacks.
     submitted_spec = spec_to_dict(hide_credentials(spec_from_dict(stored_spec))[0]) if submission else current_spec
     if changed := [field for field in current_spec if current_spec[field] != submitted_spec[field]]:

@@ -101,6 +101,8 @@ def drill(
         request = DrillRequest(file, spec, arguments, forward_options(variables, env_files, overrides))
 
     _check(request.spec, asked_faults)
+    if request.spec.copy_code:
+        console.say("zrun: the drill runs in the project itself, although the job sets copy_code")
     request = replace(
         request,
         time_limit_s=parse_duration(within) if within is not None else None,

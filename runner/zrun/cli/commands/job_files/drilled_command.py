@@ -37,7 +37,7 @@ _PARSER: Final = replace(
     flags=(*torchrun_form.PARSER.flags, "json"),
     short={**torchrun_form.PARSER.short, "-e": "env"},
 )
-_REFUSED: Final = ("resume", "allow-changed", "observe", "dry-run")
+_REFUSED: Final = ("resume", "allow-changed", "observe", "copy-code", "dry-run")
 _SET_BY_DRILL: Final = ("fresh", "name", "run-dir")
 """These options are accepted, but not passed on, because the drill chooses them for each run."""
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from zrun.agent.launch.command import command_context
 from zrun.cli.output import console
+from zrun.cli.output.copy_results import print_results
 from zrun.client.stored import read_state
 from zrun.core import env, stdio
 from zrun.core.command import injection, processes
@@ -27,6 +28,7 @@ from zrun.core.strings.secret_references import reveal_words
 from zrun.launch.command_form import explain_refusal
 from zrun.launch.signal_queue import SignalQueue, is_in_foreground
 from zrun.launch.supervisor.process import become_subreaper, reap_children
+from zrun.spec.copied_job import copy_variables, in_copy
 from zrun.spec.job import JobSpec
 from zrun.spec.launchers.translate import LAUNCHERS
 
@@ -43,6 +45,10 @@ class _CommandEnd(NamedTuple):
 
 def run_launcher(spec: JobSpec, runs_dir: Path) -> int:
     """Run a command that only launches, on this terminal. Return its exit status, or zrun's if that ends it."""
+    if spec.code_copy is not None:
+        spec = in_copy(spec)
+        os.chdir(spec.workdir)
+        env.set_or_unset(copy_variables(spec, env.snapshot()))
     status = _run_child(spec, runs_dir)
     if status == -signal.SIGINT:
         die_of_interrupt()
@@ -86,6 +92,9 @@ def _run_child(spec: JobSpec, runs_dir: Path) -> int:
 
         if not folder.has_launched():
             console.say(f"zrun: warning: {processes.NO_LAUNCH}", "yellow")
+        # A bare launcher's verdict has named them already.
+        if spec.code_copy is not None and (_has_rest(spec) or not folder.has_launched()):
+            print_results(Path(spec.code_copy.folder))
         if status < 0:
             return status  # a signal has killed it; no status is stored, so the next command resumes
         processes.close_launches(folder, status)

@@ -11,8 +11,9 @@ from dataclasses import replace
 import msgspec
 
 from zrun.cli.commands.running.torchrun_form import name_for
+from zrun.cli.output.copy_results import print_results
 from zrun.client import credential_store
-from zrun.client.stored import read_spec
+from zrun.client.stored import find_code_copy, read_spec
 from zrun.core import env, split_runs
 from zrun.core.errors import Exit
 from zrun.core.host.procfs import read_or_empty
@@ -77,6 +78,8 @@ def finish_host(folder: RunFolder | None, code: int) -> int:
         return code
 
     command_status = read_or_empty(folder.root / OUTCOME_FILE)
+    if (copy := find_code_copy(folder)) is not None:
+        print_results(copy)
     command_record.withdraw(folder)
     shutil.rmtree(folder.root, ignore_errors=True)
     credential_store.forget(folder.job)

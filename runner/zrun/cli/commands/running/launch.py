@@ -14,6 +14,7 @@ between a new run and an earlier one. `launch_embedded` also serves commands wit
 JobFile or a Command. A Backend says how the agents are started, and the Viewer shows the job until it ends.
 """
 
+import os
 import signal
 import sys
 from contextlib import suppress
@@ -59,6 +60,7 @@ from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.task_signals import TaskSignals
 from zrun.spec import file_credentials
+from zrun.spec.copied_job import in_project, path_in_copy
 from zrun.spec.host_check import with_active_python
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
 from zrun.spec.load import read_source
@@ -91,7 +93,7 @@ class LaunchOptions:
 
 
 _HELP_SECTIONS: Final = {
-    "Change the job": ("--set", "--env", "--env-file", "--observe", "--capture-loop"),
+    "Change the job": ("--set", "--env", "--env-file", "--copy-code", "--observe", "--capture-loop"),
     "Choose the run": ("--fresh", "--resume", "--allow-changed", "--run-dir"),
     "Run on several nodes": ("--on", "--agents", "--agent-zrun"),
     "Submit to a coordinator": ("--coordinator", "--attach", "--once"),
@@ -122,6 +124,9 @@ class _LaunchCommand(click.Command):
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
 @job_options
+@click.option(
+    "--copy-code", is_flag=True, help="Run in a copy of the project, so that later edits do not reach the job."
+)
 @click.option("--observe", is_flag=True, help="Only report crashes and hangs; kill, restart, seed and save nothing.")
 @click.option("--capture-loop", is_flag=True, help="Experimental: save and resume a plain loop with all its variables.")
 @click.option("--fresh", is_flag=True, help="Start a new run instead of resuming.")
@@ -163,6 +168,7 @@ def launch(
     variables: tuple[str, ...],
     env_files: tuple[Path, ...],
     overrides: tuple[str, ...],
+    copy_code: bool,
     observe: bool,
     capture_loop: bool,
     fresh: bool,
@@ -198,13 +204,11 @@ def launch(
         options = LaunchOptions(backend_name="slurm", agent_command_prefix=agents, agent_zrun=agent_zrun)
         return launch_embedded(resumed, JobFile(run_dir, resumed, allocation, resume=resume), options)
 
-    overrides = (*overrides, *_flag_overrides(observe=observe, capture_loop=capture_loop))
+    overrides = (*overrides, *_flag_overrides(copy_code=copy_code, observe=observe, capture_loop=capture_loop))
     # Normally this is None, and the text is read from the file.
     text = sys.stdin.read() if stdin else _find_earlier_text(file, run_dir)
     job_input = JobInput.read(file, env_files, text, variables=variables, overrides=overrides, arguments=arguments)
-    spec = job_input.load(
-        allow_changed=allow_changed, on_this_machine=True, notify=lambda note: console.say(f"zrun: {note}")
-    )
+    spec = _load(job_input, run_dir, allow_changed)
     export_secrets(spec, job_input.from_files)
     if dry_run:
         _print_spec(hide_credentials(spec)[0], as_json=as_json)
@@ -224,6 +228,9 @@ def launch(
         # Let the ranks use this shell's Python, in case zrun is installed apart from it.
         spec = with_active_python(spec, env.snapshot())
     is_embedded = on != "kubernetes" and not address
+    if spec.copy_code and not is_embedded:
+        why = "copy_code works neither with a standing coordinator nor with --on kubernetes"
+        raise UsageError(why, "remove it, and give the job a checkout or an image of its own")
     is_submitted = not is_embedded or (on == "slurm" and allocation is None)
     runs_dir = choose_runs_folder(
         file.absolute().parent, run_dir, None if is_submitted else spec, resume, has_token=is_embedded
@@ -258,9 +265,23 @@ def launch(
     return launch_embedded(spec, job_file, options)
 
 
-def _flag_overrides(*, observe: bool, capture_loop: bool) -> list[str]:
+def _load(job_input: JobInput, run_dir: Path | None, allow_changed: tuple[str, ...]) -> JobSpec:
+    """Load the job. If this Slurm job has a copy of the code, use that, since the script may have left the project."""
+    options = {"allow_changed": allow_changed, "notify": lambda note: console.say(f"zrun: {note}")}
+    file = job_input.file.absolute()
+    copy = slurm_runs.find_waiting_copy(run_dir, file) if slurm_job.from_env() else None
+    if copy is None:
+        return job_input.load(on_this_machine=True, **options)
+    file_in_copy = Path(path_in_copy(os.path.normpath(file), copy))
+    spec = replace(job_input, file=file_in_copy).load(**options)
+    return in_project(spec, copy) if spec.copy_code else job_input.load(on_this_machine=True, **options)
+
+
+def _flag_overrides(*, copy_code: bool, observe: bool, capture_loop: bool) -> list[str]:
     """Return the `--set` values that these flags stand for."""
     overrides = []
+    if copy_code:
+        overrides.append("copy_code=true")
     if observe:
         overrides.append("observe=true")
     if capture_loop:

@@ -5,10 +5,12 @@ import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 import click
 
+from zrun.cli.housekeeping import code_copies
 from zrun.cli.housekeeping.forgetting import StillNeededError, forget_run
 from zrun.cli.housekeeping.only_copies import find_final_weights, find_only_copies
 from zrun.cli.housekeeping.removal import (
@@ -17,6 +19,7 @@ from zrun.cli.housekeeping.removal import (
     list_needed_places,
     list_registered_runs,
     list_unregistered_runs,
+    plan_copy_removal,
     plan_removal,
 )
 from zrun.cli.options import complete_job, json_option, parse_age
@@ -43,7 +46,7 @@ _yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for con
 def rm(jobs: tuple[str, ...], unfinished: bool, dry_run: bool, yes: bool, as_json: bool) -> int:
     """Delete finished runs, with their logs and checkpoints. Asks first on a terminal.
 
-    Pinned checkpoints stay, as does everything outside the run directory.
+    Pinned checkpoints stay, as do a copy of the code in which the job has created files, and all else outside the run.
     """
     # An empty argument, as from an unset shell variable, must not select the default job. "-" matches none.
     targets = [find(job or "-") for job in jobs]
@@ -94,7 +97,23 @@ def clean(older_than: str, preempted: bool, dry_run: bool, yes: bool, as_json: b
 
     kept_runs = _without(known, old)
     coordinators = {entry.job: entry.coordinator for entry in registry.list_runs()}
-    return _remove(old, [], kept_runs, coordinators, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json)
+    runs_dirs = {Path.cwd() / "runs", *(entry.folder.parent for entry in registry.list_runs())}
+    copies = _plan_abandoned_copies(runs_dirs, cutoff)
+    return _remove(
+        old, [], kept_runs, coordinators, copies=copies, unfinished=False, dry_run=dry_run, ask=not yes, as_json=as_json
+    )
+
+
+def _plan_abandoned_copies(runs_dirs: Iterable[Path], cutoff: float) -> list[Removal]:
+    """Return the old copies of the code that have no run. Say why any other such copy stays."""
+    try:
+        removals = [plan_copy_removal(copy) for copy in code_copies.list_abandoned(runs_dirs, cutoff)]
+    except OSError as error:
+        raise _unreadable(error) from error
+    for removal in removals:
+        for path, reason in removal.kept_path_reasons.items():
+            console.say(f"zrun: keeping {path}: {reason}")
+    return [removal for removal in removals if removal.paths]
 
 
 def _keep(old: list[RunFolder], reasons: dict[RunFolder, str]) -> list[RunFolder]:
@@ -107,6 +126,8 @@ def _keep(old: list[RunFolder], reasons: dict[RunFolder, str]) -> list[RunFolder
 def _describe_final_weights(run: RunFolder) -> str:
     """Return why the run stays for the result of its training, or ""."""
     try:
+        if (copy := code_copies.find_copy(run)) is not None and (reason := code_copies.explain_results(copy)):
+            return reason
         weights = find_final_weights(run, plan_removal(run).paths)
     except OSError as error:
         raise _unreadable(error) from error
@@ -146,6 +167,7 @@ def _remove(
     others: list[RunFolder],
     coordinators: Mapping[str, str],
     *,
+    copies: Sequence[Removal] = (),
     unfinished: bool,
     dry_run: bool,
     ask: bool,
@@ -154,13 +176,15 @@ def _remove(
     """Show what deleting `folders` means, and delete them once confirmed. `others` are the runs that stay.
 
     The `absent` jobs have no directory here, and are only forgotten. `coordinators` has the standing ones, by job.
+    `copies` are the copies of the code that have no run.
     """
     try:
         rows = {folder: _describe(plan_removal(folder)) for folder in folders}
     except OSError as error:
         raise _unreadable(error) from error
     absent_rows = [_describe_absent(job) for job in absent]
-    all_rows = [*rows.values(), *absent_rows]
+    copy_rows = [_describe_copy(removal) for removal in copies]
+    all_rows = [*rows.values(), *absent_rows, *copy_rows]
     _show(all_rows, as_json=as_json)
 
     errors: list[str] = []
@@ -188,13 +212,27 @@ def _remove(
             problems = _forget_absent(row["job"], coordinators[row["job"]], silent)
             row["deleted"] = not problems
             errors += problems
-        console.say(f"zrun: freed {console.size(sum(row['bytes'] for row in rows.values() if row['deleted']))}")
+        errors += [problem for row in copy_rows for problem in _remove_copy(row)]
+        console.say(f"zrun: freed {console.size(sum(row['bytes'] for row in all_rows if row['deleted']))}")
 
     for error_text in errors:
         console.say(f"zrun: not deleted: {error_text}", "red")
     if as_json:
         console.put_json(all_rows)
     return Exit.OWN_FAILURE if errors else Exit.DONE
+
+
+def _remove_copy(row: dict[str, Any]) -> list[str]:
+    """Return the errors. The copy may have come into use during the question."""
+    removal = plan_copy_removal(Path(row["dir"]))
+    problems = removal.execute() if removal.paths else [f"{row['dir']}: it is in use"]
+    row["deleted"] = not problems
+    return problems[:5]
+
+
+def _describe_copy(removal: Removal) -> dict[str, Any]:
+    folder = removal.folder
+    return _describe_absent(folder.job) | {"state": "CODE", "dir": str(folder.root), "bytes": removal.freed_bytes}
 
 
 def _forget_credentials(folder: RunFolder) -> None:

@@ -9,12 +9,14 @@ The Target is the job that the user has named. Its `coordinator` is set only for
 
 import shlex
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
+import msgspec
 
 from zrun.cli.commands.job_command import whole_job_command
 from zrun.cli.commands.job_files.render import find_executable
@@ -41,6 +43,7 @@ from zrun.core.strings.formatting import format_list
 from zrun.decisions.views.decoding import decode, decode_status
 from zrun.launch import command_record, holders, launch_environment, moved_runs, runs, slurm_runs
 from zrun.launch.choice.resuming import describe_resume
+from zrun.launch.code_copies import providing
 from zrun.launch.launch_environment import NotRepeatableError
 from zrun.launch.repeats import changed_inputs
 from zrun.launch.repeats.saved_work import find_saved_work
@@ -63,6 +66,8 @@ from zrun.spec.syntax.env_file import read_env_files
 _MOST_NAMED: Final = 5
 """How many variables a message lists."""
 _DATA_LIMIT: Final = "data.max_quarantined"
+_CopyProvider = Callable[[JobSpec], JobSpec]
+"""Returns the job with its copy of the code, if it has one. It may write that, so call it once the run is taken."""
 
 
 class _Changes(NamedTuple):
@@ -70,11 +75,15 @@ class _Changes(NamedTuple):
 
     allow_changed: tuple[str, ...]
     data_limit: int | None
+    copy_code: bool
 
 
 @whole_job_command
 @click.option("-d", "--detach", is_flag=True, help="Run in the background and print the job id.")
 @allow_changed_option
+@click.option(
+    "--copy-code", is_flag=True, help="Copy the project into the job's copy of the code again, as after a fix."
+)
 @click.option("--step", type=click.IntRange(min=0), help="Go back to the checkpoint of this step.")
 @click.option("--skip-batches", metavar="FIRST-LAST", help="With --step: leave out the batches that these steps used.")
 @click.option(
@@ -85,6 +94,7 @@ def resume(
     target: Target,
     detach: bool,
     allow_changed: tuple[str, ...],
+    copy_code: bool,
     step: int | None,
     skip_batches: str | None,
     overrides: tuple[str, ...],
@@ -98,7 +108,7 @@ def resume(
     """
     target.check_chosen()
     require_whole_run(target.folder, "saved state")
-    changes = _Changes(allow_changed, _parse_data_limit(overrides))
+    changes = _Changes(allow_changed, _parse_data_limit(overrides), copy_code)
     target = _find_submitted_job(target, step)
     from_files = read_env_files(env_files, env.snapshot())
     if from_files:
@@ -108,6 +118,8 @@ def resume(
 
     rollback = rollback_options(target, step, skip_batches)
     if target.coordinator:
+        if copy_code:
+            raise UsageError(f"{target.job} belongs to a standing coordinator, and so has no copy of its code")
         _ask_coordinator(target, changes, rollback)
         return Viewer(target, owns_job=False, as_json=as_json, detach=detach, has_earlier_attempts=True).run()
 
@@ -117,6 +129,7 @@ def resume(
     repeated_flags = "".join(
         f" --{name} {shlex.quote(str(value))}" for name, value in typed_options if value is not None
     )
+    repeated_flags += " --copy-code" if copy_code else ""
     return _resume_embedded(target, changes, rollback, repeated_flags, detach=detach, as_json=as_json)
 
 
@@ -204,14 +217,18 @@ def _resume_embedded(
     check_own(folder)  # a resume executes the stored command, so refuse another user's run directory
     check_resumable(target, folder, stored, rolls_back=bool(rollback))
 
+    def with_copy(spec: JobSpec) -> JobSpec:
+        spec = msgspec.structs.replace(spec, copy_code=spec.copy_code or changes.copy_code)
+        return providing.for_earlier_run(spec, folder, is_renewed=changes.copy_code)
+
     # This command is outside any allocation, the run was last in a batch job, and Slurm is installed here.
     if slurm_job.from_env() is None and slurm_record.read(folder) and slurm_commands.is_installed():
         from zrun.cli.launcher.slurm import follow
 
-        _submit_again(target, spec_from_dict(spec_json), rollback)
+        _submit_again(target, spec_from_dict(spec_json), rollback, with_copy)
         return follow([folder], detach=detach, as_json=as_json)
 
-    backend, lease = _prepare_here(target, folder, spec_json, rollback, repeated_flags)
+    backend, lease = _prepare_here(target, folder, spec_json, rollback, repeated_flags, with_copy)
     description = describe_resume(find_saved_work(folder), f" in {folder.root}")
     console.say(f"zrun: {target.job}: {description}")
     if backend.port:  # each node has joined at this port, with a command of its own
@@ -233,7 +250,7 @@ def _resume_embedded(
     return code
 
 
-def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any]) -> None:
+def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any], with_copy: _CopyProvider) -> None:
     from zrun.launch.start.slurm import resubmit
 
     folder = target.local_folder()
@@ -246,13 +263,19 @@ def _submit_again(target: Target, spec: JobSpec, rollback: dict[str, Any]) -> No
     runs.check_secrets(spec.secret_names)
     with runs.launch_lock(folder.root.parent):
         check_not_held(target)  # another command may have been faster
+        spec = with_copy(spec)
         if read_state(folder):
             console.say(f"zrun: {target.job}: {describe_resume(find_saved_work(folder))}")
         resubmit(folder, submission, spec, rollback, find_executable())
 
 
 def _prepare_here(
-    target: Target, folder: RunFolder, spec_json: dict[str, Any], rollback: dict[str, Any], repeated_flags: str
+    target: Target,
+    folder: RunFolder,
+    spec_json: dict[str, Any],
+    rollback: dict[str, Any],
+    repeated_flags: str,
+    with_copy: _CopyProvider,
 ) -> tuple[Backend, RunLease]:
     """Take the run, and prepare its directory for a supervisor on this machine. The Backend says how agents start."""
     slurm_runs.check_not_stopped(folder)
@@ -267,8 +290,10 @@ def _prepare_here(
     lease = holders.take_run(folder, spec_from_dict(spec_json).checkpoint.dir, is_fenced=is_fenced)
     with ExitStack() as on_error:
         on_error.callback(lease.release)
+        spec = with_copy(spec_from_dict(spec_json))
+        if spec.code_copy is not None:
+            spec_json = spec_to_dict(spec)
         prepare_resume(folder, spec_json, rollback, fenced="Slurm" if is_fenced else "")
-        spec = spec_from_dict(spec_json)
         split_runs.link_checkpoints(folder.root, spec.checkpoint.dir)
         warnings = (place_token(folder, spec, backend), describe_unsure_lease(folder, spec.checkpoint.dir))
         for warning in filter(None, warnings):

@@ -32,6 +32,7 @@ from zrun.core import env
 from zrun.core.errors import Exit, NotAllowedError, SpecError, UsageError
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.core.resume_advice import TYPED
+from zrun.launch.code_copies import providing
 from zrun.launch.command_form import Form, choose_form
 from zrun.launch.observer import RunObserver
 from zrun.launch.same_command import Command
@@ -78,6 +79,7 @@ def run(ctx: click.Context) -> int:
       --restart-args WORDS  Give the script these arguments when it restarts; may contain {checkpoint}, {dir}, {step}.
       --name NAME     Name the job. Its runs are then recognized by this name instead of by the command.
       --set a.b=c     Set a job file field; repeatable.
+      --copy-code     Run in a copy of the project, so that later edits do not reach the job.
       --observe       Only report crashes and hangs; kill, restart, seed and save nothing.
       --capture-loop  Experimental: save and resume a plain loop with all its variables.
       --rank-prefix   Show the ranks' logs, each line with its rank, in place of their streams.
@@ -149,8 +151,6 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
     warn_of_lost_runs(runs_dir, is_chosen=run_dir is not None)
     allowed_changes = [value for name, value in pairs if name == "allow-changed"]
     spec = msgspec.structs.replace(request.spec, allow_changed=allowed_changes)
-    if form is Form.LAUNCHER:
-        return child_command.run_launcher(spec, runs_dir)
 
     # Inside a Slurm step, srun has started this command as one of its tasks.
     if form is Form.COMMAND and spec.torchrun is not None and slurm_job.step():
@@ -166,6 +166,9 @@ def _run_command(form: Form, options: dict[str, str], pairs: list[tuple[str, str
         skip_batches=options.get("skip-batches"),
         say=console.say,
     )
+    if form is Form.LAUNCHER:
+        return child_command.run_launcher(providing.for_new_run(spec, runs_dir, command), runs_dir)
+
     try:
         return _run_job(form, replace(request, spec=spec), command)
     except TaskJoins as error:

@@ -51,7 +51,7 @@ from zrun.spec.load import load_command
 from zrun.spec.secret_values import hide_secrets
 from zrun.spec.syntax.problem import Wrong
 
-_OWN_FLAGS: Final = ("fresh", "observe", "capture-loop", "rank-prefix", "dry-run", "help")
+_OWN_FLAGS: Final = ("fresh", "observe", "capture-loop", "copy-code", "rank-prefix", "dry-run", "help")
 _OWN_OPTIONS: Final = ("name", "set", "run-dir", "allow-changed", "restart-args")
 _RESUME_OPTIONS: Final = ("resume", "step", "skip-batches")
 PARSER: Final = replace(
@@ -158,6 +158,8 @@ def _build_spec(options: dict[str, str], overrides: list[str], program: list[str
         translation.set("restart.args", options["restart-args"], "--restart-args")
     if "observe" in options:
         translation.set("observe", "true", "--observe")
+    if "copy-code" in options:
+        translation.set("copy_code", "true", "--copy-code")
     if "capture-loop" in options:
         translation.set("checkpoint.capture_loop", "true", "--capture-loop")
 
