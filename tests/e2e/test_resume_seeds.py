@@ -66,8 +66,10 @@ def test_each_rank_keeps_its_split_and_gets_new_numbers(make_job, shares_seed):
     for rank in range(2):
         before, after = seen(1, rank), seen(2, rank)
         assert after["split"] == before["split"]
-        # The first shuffle and the first step's numbers are drawn before the update.
-        assert after["orders"][:2] == before["orders"][:2]
+        # The first batch and the first step's numbers are drawn before the update. The rest is shuffled again.
+        assert after["orders"][0] == before["orders"][0]
+        assert after["orders"][1] != before["orders"][1]
+        assert sorted(after["orders"][1]) == sorted(before["orders"][1])
         assert after["orders"][2] not in before["orders"]
         for name in ("torch", "python", "numpy"):
             assert set(column(after, name)[1:]).isdisjoint(column(before, name))
