@@ -35,7 +35,8 @@ def test_zruns_own_files_are_not_the_scripts_data(tmp_path, monkeypatch):
     ("path", "is_data"),
     [
         ("/job/rows.jsonl", True),
-        ("/job/translations.txt", True),
+        ("/job/out.txt", False),
+        ("/job/train.o4711", False),
         ("/job/logs/scores.csv", True),
         ("/job/train.log", False),
         ("/job/train_log.txt", False),
@@ -44,12 +45,28 @@ def test_zruns_own_files_are_not_the_scripts_data(tmp_path, monkeypatch):
         ("", False),
     ],
 )
-def test_redirected_standard_output_is_appended_to_unless_it_is_a_log(monkeypatch, path, is_data):
+def test_redirected_standard_output_is_appended_to_if_it_is_a_table(monkeypatch, path, is_data):
     monkeypatch.setenv(env.STDOUT_FILE, path)
     reported = []
     rank = SimpleNamespace(note=lambda _kind, path, **_: reported.append(path))
     Appends(rank, on_metrics=lambda *_: None).report_standard_output()
     assert reported == [path] * is_data
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "steps", "warned"),
+    [
+        ("translations.txt", "a row", 0, True),
+        ("translations.txt", "", 0, False),
+        ("out.txt", "a loss", 1, False),
+        ("slurm-12.out", "a line", 0, False),
+    ],
+)
+def test_a_rerun_names_any_other_file_to_which_it_has_printed(start, monkeypatch, name, text, steps, warned):
+    monkeypatch.setenv(env.STDOUT_FILE, str(Path(name).absolute()))
+    start(1).train(steps)
+    Path(name).write_text(text)
+    assert (name in " ".join(start(2, requested_attempt=1).of(RankEventKind.WARNING, "message"))) == warned
 
 
 @pytest.mark.parametrize(("steps", "warned"), [(0, True), (1, False)])

@@ -19,7 +19,7 @@ from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
-from zrun.formats.script_saves.file_types import is_metrics
+from zrun.formats.script_saves.file_types import is_metrics, is_table
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves.own_files import list_own_folders
 from zrun.watch.process.file_events import FileEvent, Operation
@@ -33,7 +33,7 @@ _NOT_DATA: Final = re.compile(
     r"|^/(dev/(?!shm/)|proc/|sys/)"  # the system's files, apart from those in /dev/shm
 )
 _CONSOLE_LOG: Final = re.compile(r"\.out$|(?<![a-z])logs?(?![a-z]).*\.txt$")
-"""Further names of a log of the standard output, such as `slurm-12.out`, `train_log.txt` and `logs/12.txt`."""
+"""Further names of a log of the standard output, such as `slurm-12.out` and `logs/12.txt`. They get no warning."""
 _MAX_REPORTED: Final = 100
 """Further files are not reported, so the user gets no warning of their repeated rows."""
 _MAX_REMEMBERED: Final = 10_000
@@ -87,7 +87,7 @@ class Appends:
     def report_standard_output(self) -> None:
         """Call before the script. All attempts print to one file, so a redirection with `>` appends too."""
         path = env.get(env.STDOUT_FILE)
-        if path and not _NOT_DATA.search(path) and not _CONSOLE_LOG.search(path):
+        if is_table(path):  # a file such as `out.txt` may as well be a log
             self._report(path, is_emptied=False)
 
     def _report(self, path: str, *, is_emptied: bool) -> None:
@@ -149,11 +149,18 @@ class OpenOutputs:
         if self._rank.rank != 0 or any(entry["event"] in ("stepped", "session") for entry in earlier):
             return
         paths = {Path(entry["path"]) for entry in earlier if entry["event"] == "open"}
+        if self._rank.is_automatic_restart and _may_hold_rows(printed := env.get(env.STDOUT_FILE)):
+            paths.add(Path(printed))
         if names := sorted(path.name for path in paths if reads.exists(path)):
             listed = format_list(names, 3)
             self._rank.warn(
                 f"the script runs again from its first line, so it may write the same rows to {listed} again"
             )
+
+
+def _may_hold_rows(path: str) -> bool:
+    """Whether the script has printed to this file, and its name is not that of a log."""
+    return not (_NOT_DATA.search(path) or _CONSOLE_LOG.search(path)) and bool(_regular_file_size(path))
 
 
 def _is_data(path: str) -> bool:

@@ -26,7 +26,8 @@ _TEMPORARY: Final = re.compile(
 )
 """Matches names such as `tmpab12`, `last.pt.tmp`, `last.pt.part` and `last_temp.pt`."""
 _CACHE: Final = re.compile(r"/__pycache__/|/\.cache/|/torchinductor_|/\.triton/|^/(dev|proc|sys)/")
-_METRICS: Final = re.compile(r"\.(csv|tsv|jsonl)$|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
+_TABLE: Final = re.compile(r"\.(csv|tsv|jsonl)$")
+_METRICS: Final = re.compile(rf"{_TABLE.pattern}|tfevents[^/]*$|(log|metric)[^/]*\.(txt|json)$")
 
 
 class Kind(IntEnum):
@@ -71,6 +72,11 @@ def kind_of_value(value: object, path: Path) -> Kind:
 def may_accompany(path: Path) -> bool:
     """Whether the file counts as part of a save, if it is written next to a file with training state."""
     return path.suffix in _DATA_SUFFIXES
+
+
+def is_table(name: str) -> bool:
+    """Whether the suffix names a format with one record in each line."""
+    return _TABLE.search(name) is not None
 
 
 def is_metrics(name: str) -> bool:
