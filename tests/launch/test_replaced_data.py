@@ -3,13 +3,17 @@
 import json
 import os
 import shutil
+import subprocess
+import sys
 import time
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from zrun.core.errors import UsageError
 from zrun.formats.inputs import record
+from zrun.formats.inputs.comparison import is_just_written
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import runs
@@ -219,3 +223,46 @@ def test_allowed_code_lasts_only_if_the_run_was_launched_with_it(project, at_lau
     project.launch()
     note_allowed_code(project.folder, {"allow_changed": ["code", "data"]})
     assert list_lasting_changes(project.folder, ["code", "data"]) == [*at_launch, "data"]
+
+
+def is_written_by_command(project, name):
+    return is_just_written(name, record.find_command_start(read_inputs(project.folder).entries))
+
+
+@pytest.mark.parametrize("kind", ["BATCH", "interactive"])
+def test_a_batch_script_is_found_although_slurm_does_not_say_when_it_began(project, monkeypatch, kind):
+    project.launch()
+    monkeypatch.delenv("SLURM_JOB_START_TIME", raising=False)
+    Path("launch.py").write_text(
+        "import pathlib, sys, time\n"
+        "from zrun.launch.repeats.changed_inputs import JobSpec, RunFolder, record\n"
+        "record(RunFolder(pathlib.Path(sys.argv[1])), JobSpec('train', ['train.py']), time.time())\n"
+    )
+    Path("settings.yaml").touch()
+    time.sleep(0.05)  # a process's start is coarser than the clock
+    script = ["sh", "-c", 'sleep 0.05; touch hostfile; "$0" launch.py "$1"; exit $?']
+    subprocess.run([*script, sys.executable, project.folder.root], env={**os.environ, "ENVIRONMENT": kind}, check=True)
+    assert is_written_by_command(project, "hostfile") == (kind == "BATCH")
+    assert not is_written_by_command(project, "settings.yaml")
+
+
+def test_a_task_of_srun_asks_slurm_when_its_batch_script_began(project, monkeypatch):
+    monkeypatch.delenv("SLURM_JOB_START_TIME", raising=False)
+    monkeypatch.setenv("ENVIRONMENT", "BATCH")
+    monkeypatch.setenv("SLURM_STEP_ID", "0")
+    monkeypatch.setattr(slurm_job, "describe", lambda *_, **__: {"RunTime": "00:01:00"})
+    Path("hostfile").touch()
+    os.utime("hostfile", (time.time() - 50,) * 2)
+    project.launch(JobFile)
+    assert is_written_by_command(project, "hostfile")
+    assert not is_written_by_command(project, "data.bin")
+
+
+def test_a_new_container_may_write_files_before_its_command(project, monkeypatch):
+    Path("hostfile").touch()
+    time.sleep(0.02)
+    for container, is_new in (("first", False), ("first", False), ("second", True)):
+        monkeypatch.setattr(changed_inputs, "identify_container", lambda container=container: container)
+        project.launch(JobFile)
+        assert is_written_by_command(project, "hostfile") == is_new
+        assert not is_written_by_command(project, "data.bin")

@@ -4,15 +4,20 @@ A scheduler's cancellation looks like a preemption. Whoever cancels a job to fix
 and whoever has only added to them may want the old one, so the user must say which.
 """
 
-from collections.abc import Collection
+import math
+import os
+import time
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
 from zrun.client.stored import read_state
 from zrun.core import env
 from zrun.core.errors import UsageError
+from zrun.core.host import procfs
 from zrun.core.host.file_system import identify_container
 from zrun.core.resume_point import SavedWork
 from zrun.core.run_dir import RunFolder
@@ -26,6 +31,7 @@ from zrun.launch import finished_launches, moved_runs
 from zrun.launch.choice.records import RunChoice
 from zrun.launch.repeats import originals
 from zrun.launch.repeats.saved_work import find_saved_work
+from zrun.launch.supervisor import slurm_job
 from zrun.migrations.input_records import read_inputs
 from zrun.spec.job import JobSpec
 
@@ -41,16 +47,44 @@ def record(folder: RunFolder, spec: JobSpec, began: float) -> None:
             samples[key] = sample
     earlier = read_inputs(folder).named
     fields = {"launch": earlier.launch + 1, "samples": samples, "container": identify_container()}
-    entry = input_record.outside_attempts(input_record.LAUNCHED, began_at=_include_batch_script(began), **fields)
+    began_at = _include_batch_script(began)
+    # A node of Slurm may itself be a container, which is older than the job.
+    if earlier.container and fields["container"] not in ("", earlier.container) and slurm_job.from_env() is None:
+        began_at = min(began_at, _find_outermost_start(_is_in_this_container))  # its entry point is like a batch script
+    entry = input_record.outside_attempts(input_record.LAUNCHED, began_at=began_at, **fields)
     with suppress(OSError):  # a full disk is reported by whatever needs it more
         input_record.append(folder.root, [entry])
 
 
 def _include_batch_script(began: float) -> float:
     """Return when the command's batch script began, if it has one. In an interactive allocation, people edit files."""
-    allocation_start = env.get("SLURM_JOB_START_TIME")
-    is_batch = env.get("ENVIRONMENT") == "BATCH" and allocation_start.isdecimal()
-    return min(began, int(allocation_start)) if is_batch else began
+    if env.get("ENVIRONMENT") != "BATCH":
+        return began
+    if (allocation_start := env.get("SLURM_JOB_START_TIME")).isdecimal():  # since Slurm 23.02
+        return min(began, int(allocation_start))
+    # A task of srun does not descend from the batch script.
+    if env.get("SLURM_STEP_ID") and (used_s := slurm_job.seconds_used()) is not None:
+        return min(began, time.time() - used_s - 1)  # Slurm counts whole seconds
+    return min(began, _find_outermost_start(_is_in_this_batch_job))
+
+
+def _find_outermost_start(belongs: Callable[[int], bool]) -> float:
+    """Return when the last ancestor of this process that `belongs` began, or infinity if not even its parent does."""
+    starts = filter(None, map(procfs.read_start_time, takewhile(belongs, procfs.ancestors(os.getpid()))))
+    return min(map(procfs.unix_start, starts), default=math.inf)
+
+
+def _is_in_this_batch_job(pid: int) -> bool:
+    variables = procfs.environ(pid)
+    names = ("ENVIRONMENT", "SLURM_JOB_ID", "SLURM_RESTART_COUNT")
+    return all(variables.get(name.encode(), b"") == os.fsencode(env.get(name)) for name in names)
+
+
+def _is_in_this_container(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")
+    except OSError:  # another user's process
+        return False
 
 
 def check(
