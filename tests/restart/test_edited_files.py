@@ -448,6 +448,17 @@ def test_what_the_batch_script_has_just_written_is_no_edit(job):
     job.restarts(3, requested=2)
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "is_input"), [("hosts.txt", "a", False), ("train.bin", r"\0", False), ("run.yaml", "a", True)]
+)
+def test_of_the_named_files_that_it_has_just_written_only_settings_stop_a_restart(job, name, text, is_input):
+    begin_batch_script(job, f"printf '{text}' > {name}")
+    job.start(1, name)
+    use(name)
+    job.edit(name)  # by another job's script
+    job.stops(f"{name} was edited") if is_input else job.restarts()
+
+
 def test_a_score_that_a_command_has_written_for_the_set_up_is_no_input(job):
     make("scores.json")
     for attempt, requested in ((1, 1), (2, 1), (3, 3), (4, 3)):

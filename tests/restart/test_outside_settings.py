@@ -99,3 +99,55 @@ def test_a_data_set_hides_no_settings(job):
     job.restarts()
     job.edit("settings.yaml")
     job.stops("settings.yaml was edited", 3)
+
+
+@pytest.fixture
+def shared(job, tmp_path_factory):
+    """A folder outside the project, which the command names."""
+    folder = tmp_path_factory.mktemp("shared")
+    make(folder / "results.json", folder / "named.yaml", folder / "data/train.txt")
+    return folder
+
+
+@pytest.mark.parametrize("is_first", [False, True], ids=["read first", "written first"])
+@pytest.mark.parametrize(
+    "write",
+    [lambda out: out.mkdir(exist_ok=True), lambda out: (out / "seed1").mkdir(), lambda out: (out / "1.log").touch()],
+    ids=["folder", "subfolder", "file"],
+)
+def test_other_jobs_may_rewrite_the_files_of_a_shared_output_folder(job, shared, write, is_first):
+    job.start(1, f"--out={shared}")
+    if is_first:
+        write(shared)
+    use(f"{shared}/results.json")
+    if not is_first:
+        write(shared)
+    job.edit(shared / "results.json")
+    job.restarts()
+
+
+@pytest.mark.parametrize("name", ["named.yaml", "data/train.txt"])
+def test_what_the_command_names_in_that_folder_still_counts(job, shared, name):
+    job.start(1, f"--out={shared}", f"--config={shared}/named.yaml", f"--data={shared}/data")
+    use(f"{shared}/{name}")
+    (shared / "seed1").mkdir()
+    job.edit(shared / name)
+    job.stops(f"{name} was edited")
+
+
+def test_a_named_output_below_a_folder_of_data_leaves_that_an_input(job, shared):
+    job.start(1, f"--data={shared}", f"--out={shared}/out")
+    use(f"{shared}/data/train.txt")
+    (shared / "out").mkdir()
+    (shared / "out/1.log").touch()
+    job.edit(shared / "data/train.txt")
+    job.stops("train.txt was edited")
+
+
+def test_a_named_cache_holds_no_inputs(job, shared):
+    reference = shared / ".cache/hub/models--gpt2/refs/main"
+    make(reference)
+    job.start(1, f"--cache_dir={shared}/.cache/hub")
+    use(str(reference))
+    job.edit(reference)
+    job.restarts()

@@ -70,9 +70,12 @@ class Listener(threading.local):
         if event.written_name and self.notes and self.reads_settings and recorder.origin.rank is not None:
             self.notes.note_written(event.written_name)
 
+        if event.written_name or event.operation is Operation.MAKE_FOLDER:
+            recorder.note_created(event.written_name or name)
+
         if event.operation is Operation.EXECUTE:
             recorder.note_executed(name)
-        elif name.startswith(recorder.origin.node_dir):
+        elif event.operation is Operation.MAKE_FOLDER or name.startswith(recorder.origin.node_dir):
             return
         elif event.operation is Operation.COPY:
             recorder.note_copied(name, event.target_name)

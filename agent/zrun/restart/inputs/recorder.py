@@ -182,6 +182,11 @@ class InputRecorder:
                 self._readings.note_sampled(reading.site)
             if sample := [file for file in self._readings.take_data(reading.site) if file in self._inputs]:
                 self.add(record.DATA, files=sample)
+            if self._is_in_output_folder(file):
+                self._ignore([file])
+
+    def _is_in_output_folder(self, file: str) -> bool:
+        return self.selection.is_outside(file) and self.selection.find_outer_folder(file) in self._ignored
 
     def look_for_polling(self, file: str, reading: Reading) -> None:
         # A script may write its defaults into a control file, and poll that from another line.
@@ -255,7 +260,6 @@ class InputRecorder:
         if not (may_wait and self._writer.has_open_batch):
             self._catch_up()
         is_code = is_module or file.endswith(".py")
-        is_given = is_code or file in self.selection.named
         if not is_code and (self._is_output(file, made_at) or self.selection.is_of_checkpoint(file)):
             return
 
@@ -268,7 +272,8 @@ class InputRecorder:
             return
         facts = {"is_new": made_at > self._job_began_at, "is_late": is_late, "is_source": is_source}
         self._add_version(record.READ, file, content, may_wait=may_wait, **facts)
-        if not is_given and self._command_began_at < made_at <= self._requested_at:
+        is_settings = file in self.selection.named and file.endswith(meaning.SUFFIXES)
+        if not (is_code or is_settings) and self._command_began_at < made_at <= self._requested_at:
             self._ignore([file])  # it stays a source, by which a launch tells the members of a sweep apart
 
     def _is_output(self, file: str, made_at: float) -> bool:
@@ -296,7 +301,7 @@ class InputRecorder:
         """Raises OSError."""
         self._catch_up()
         is_named = file in self.selection.named
-        is_just_written = not is_named and self._command_began_at < made_at <= self._requested_at
+        is_just_written = self._command_began_at < made_at <= self._requested_at
         has_room = is_named or file in self._sampled or len(self._sampled) < MOST_SAMPLED_FILES
         is_settled = file in self._digests or file in self._written or file in self._ignored
         if has_room and not (is_settled or is_just_written or self._is_output(file, made_at)):
@@ -306,6 +311,22 @@ class InputRecorder:
             self.add(record.READ, file=file, size=size, digest=digest, tree="", blocks=blocks, **facts)
 
     # Writing
+
+    def note_created(self, name: str) -> None:
+        """Call before the process makes a folder or writes a file, even if that exists.
+
+        A named folder outside the project that holds it is for output or a cache, which other jobs may share.
+        """
+        path = absolute(name)
+        folder = self.selection.find_outer_folder(path)
+        # What the command names below that folder is the job's own, and says nothing of its neighbours.
+        inner = (name for name in self.selection.named if name.startswith(folder))
+        if not folder or folder in self._ignored or any(f"{path}/".startswith(f"{name}/") for name in inner):
+            return
+        with file_stream.LOCK:
+            self.add(record.IGNORED, file=folder)
+            self._catch_up()
+            self._ignore(sorted(filter(self._is_in_output_folder, self._inputs)))
 
     def note_written(self, name: str, *, is_set_up: bool) -> None:
         """Call before the process opens a file for writing, or renames another one to it."""

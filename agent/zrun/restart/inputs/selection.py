@@ -45,7 +45,14 @@ class InputSelection:
         places = (*self.roots, *env.select([env.PROJECT]).values())  # a job in a copy may still read the original
         self._projects = tuple(os.path.join(_find_project(Path(place)), "") for place in places)  # noqa: PTH118
         folders = (name for name in sorted(self.named)[:_MOST_NAMED] if _is_own_folder(name))
-        self._projects += tuple(f"{path}/" for folder in folders for path in (folder, os.path.realpath(folder)))
+        spellings = {f"{path}/": folder for folder in folders for path in (folder, os.path.realpath(folder))}
+        self._outer_folders = {
+            path: f"{folder}/"
+            for path, folder in sorted(spellings.items(), reverse=True)
+            if not any(path.startswith(project) or project.startswith(path) for project in self._projects)
+        }
+        """The named folders outside the projects, by each of their spellings. An inner one precedes its parent."""
+        self._projects += tuple(spellings)
 
     def may_be_input(self, file: str) -> bool:
         if file.endswith(".pyc"):
@@ -85,6 +92,10 @@ class InputSelection:
     def is_far(self, file: str) -> bool:
         """Whether it also lies outside the projects, and so is no input. This is much quicker than `may_be_input`."""
         return self.is_outside(file) and not file.startswith(self._projects)
+
+    def find_outer_folder(self, path: str) -> str:
+        """Return the innermost named folder outside the projects that holds or is the path, with a slash, or ""."""
+        return next((folder for start, folder in self._outer_folders.items() if f"{path}/".startswith(start)), "")
 
     def links_away(self, file: str) -> bool:
         """Whether a link leads from outside the roots to what is no input, as to Kubernetes' rotating secrets."""
@@ -130,7 +141,8 @@ def _find_project(root: Path) -> Path:
 
 
 def _is_own_folder(name: str) -> bool:
-    return os.path.isdir(name) and not _is_common(Path(name))  # noqa: PTH112 - never raises
+    is_folder = os.path.isdir(name)  # noqa: PTH112 - never raises
+    return is_folder and not is_cache(f"{name}/") and not _is_common(Path(name))
 
 
 def _is_common(folder: Path) -> bool:

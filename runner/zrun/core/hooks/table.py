@@ -239,10 +239,13 @@ _PYTHON: Final = (
         modules=("os",),
         installer="restart.inputs.hooks:install",
         without="an automatic restart runs edited files",
-        hooks=_hooks(
-            "exec open os.rename os.remove shutil.rmtree shutil.copyfile",
-            "Records the modules and settings that the job uses, and the files that it writes",
-            Kind.AUDIT,
+        hooks=(
+            *_hooks(
+                "exec open os.rename os.remove shutil.rmtree shutil.copyfile",
+                "Records the modules and settings that the job uses, and the files that it writes",
+                Kind.AUDIT,
+            ),
+            Hook("os.mkdir", "Tells a folder for output from one with inputs", Kind.AUDIT, required=False),
         ),
         layer=Layer.RESTART,
     ),

@@ -13,7 +13,8 @@ requested. Since `format` 2, `rank` names its writer, and is null for a rank's c
     written   the job has written, replaced or deleted `file`
     writing   the process `pid` begins to write back `file`, which it has read
     wrote     it has finished that, and has left this `size` and `digest`
-    ignored   `file` is polled, belongs to a data set that rolls, or was written by the command
+    ignored   `file` is polled, belongs to a data set that rolls, or was written by the command. With a final slash, it
+              is a named folder into which the job writes.
 
 Format 2 has added what a launch needs (summary.py). Launches append to one more file, in the run directory itself, with
 the attempt 0.
