@@ -2,13 +2,14 @@
 
 import multiprocessing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from tests.restart.edited_jobs import in_shell, job, make, use
 from tests.worker.hooked import install
 
-from zrun.restart.inputs import hooks, recorder
+from zrun.restart.inputs import callers, data_sets, hooks, recorder
 
 __all__ = ["install", "job"]
 
@@ -128,3 +129,33 @@ def test_a_checkpoint_to_start_from_may_be_deleted_by_hand(job):
     use(name)
     in_shell(f"rm {name}")
     job.restarts()
+
+
+def test_on_slow_storage_few_files_of_a_data_set_cost_a_stat_but_each_of_its_sample_does(monkeypatch):
+    looks = []
+
+    def stat(file):
+        looks.append(file)
+        return SimpleNamespace(st_ctime=len(looks))
+
+    monkeypatch.setattr(data_sets, "os", SimpleNamespace(path=data_sets.os.path, stat=stat))
+    monkeypatch.setattr(data_sets, "time", SimpleNamespace(monotonic=lambda: len(looks) / 1000))
+    sets = data_sets.DataSets()
+    sample = ["/data/0.jpg", "/data/1.jpg"]
+    sets.add(sample)
+    assert not any(sets.take_rolling(f"/data/{number}.jpg", since=1) for number in range(2, 100))
+    assert len(looks) == 1
+    assert sets.take_rolling(sample[1], since=1) == sample
+
+
+def test_a_worker_does_not_look_at_the_stack_for_a_known_data_set(job, games, monkeypatch):
+    make("vocabulary.json")
+    job.start()
+    hooks.current_listener().recorder.after_fork()
+    read_all(games[:70])
+    with monkeypatch.context() as patch:
+        patch.setattr(callers, "find_site", pytest.fail)
+        read_all(games[70:])
+    use("vocabulary.json")
+    job.edit("vocabulary.json")
+    job.stops("vocabulary.json was edited")

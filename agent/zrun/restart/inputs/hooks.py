@@ -102,6 +102,8 @@ class Listener(threading.local):
         # Without steps of its own, a process that has begun after the set-up is a worker that reads data.
         if not (step or steps.is_set_up()) or (step and file.endswith(".py")) or not recorder.may_need(file):
             return
+        if recorder.is_workers_data(file):
+            return
         # One line may read a folder of samples, and the settings among them.
         site = hash((callers.find_site(), next(filter(file.endswith, meaning.SUFFIXES), "")))
         reading = Reading(site, step, steps.optimizers)

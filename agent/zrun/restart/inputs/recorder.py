@@ -167,6 +167,16 @@ class InputRecorder:
         is_settled = file in self._ignored or file in self._written or self.selection.is_far(file)
         return not is_settled or file in self._originals
 
+    @property
+    def _is_worker(self) -> bool:
+        """Whether this is a rank's child, which reads data, and hardly any settings."""
+        return self.origin.rank is None and not self.is_below_wrapper
+
+    def is_workers_data(self, file: str) -> bool:
+        """Unlike `is_data`, this needs no look at the stack, which takes longer than the reading of a small file."""
+        is_other = file in self._inputs or file in self.selection.named or file.endswith(".py")
+        return self._is_worker and not is_other and self._data_sets.is_beyond_sample(file)
+
     def is_data(self, file: str, reading: Reading) -> bool:
         return file not in self._inputs and self._readings.is_data(reading.site)
 
@@ -288,8 +298,7 @@ class InputRecorder:
         """Keep the content, so that it need not be parsed yet. That of a file with a credential is never kept."""
         digest = digest_of(content)
         tree = self._described.get(digest, "")
-        is_worker = self.origin.rank is None and not self.is_below_wrapper  # it reads data, and hardly any settings
-        is_small = file.endswith(".py") or (len(content) <= MAX_KEPT_BYTES and not is_worker)
+        is_small = file.endswith(".py") or (len(content) <= MAX_KEPT_BYTES and not self._is_worker)
         if digest not in self._described and is_small and file.endswith(meaning.SUFFIXES):
             if not contents.may_have_credential(file, content):
                 fields["content"] = content
