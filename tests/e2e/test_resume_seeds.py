@@ -66,9 +66,10 @@ def test_each_rank_keeps_its_split_and_gets_new_numbers(make_job, shares_seed):
     for rank in range(2):
         before, after = seen(1, rank), seen(2, rank)
         assert after["split"] == before["split"]
-        # The first batch and the first step's numbers are drawn before the update. The rest is shuffled again.
+        # The first batch and the first step's numbers are drawn before the update. The rest is shuffled again, unless
+        # the ranks share their order.
         assert after["orders"][0] == before["orders"][0]
-        assert after["orders"][1] != before["orders"][1]
+        assert (after["orders"][1] == before["orders"][1]) == shares_seed
         assert sorted(after["orders"][1]) == sorted(before["orders"][1])
         assert after["orders"][2] not in before["orders"]
         for name in ("torch", "python", "numpy"):

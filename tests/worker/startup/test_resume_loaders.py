@@ -19,6 +19,7 @@ from torch.utils.data import (
 )
 
 from zrun.core.ipc.settings import RankSettings
+from zrun.formats.script_saves.history import SaveId
 from zrun.restart.script_saves import hooks as script_saves
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
@@ -73,7 +74,7 @@ KEPT = {
 
 
 @contextmanager
-def attempt(number, *, has_loaded=True, world_size=1, is_shared=True, **settings):
+def attempt(number, *, has_loaded=True, world_size=1, is_shared=True, saved_step=30, **settings):
     """Stand for a rank that zrun has seeded like all others, and whose earlier attempt has left a checkpoint."""
     rank = RankContext(0, world_size, number, RankSettings(**settings))
     rank.warn = pytest.fail
@@ -82,11 +83,12 @@ def attempt(number, *, has_loaded=True, world_size=1, is_shared=True, **settings
     resumption = SimpleNamespace(
         has_loaded_own=lambda: has_loaded, awaits_load=lambda: not has_loaded, has_resumed_unseen=False
     )
+    resumption.loaded_save = SaveId(number - 1, saved_step)
     handover = SimpleNamespace(is_shared=lambda _: is_shared)
     tracker = SimpleNamespace(paused=nullcontext, resumption=resumption, handover=handover)
     seeds = ResumeSeeds(rank, shares_torch_seed=lambda: True)
     if number > 1:
-        rank.shuffle_again = seeds._loaders.shuffle_again
+        rank.shuffle_again = seeds._shuffle_again
         seeds._watch("torch", torch)
         seeds._watch_loaders(torch.utils.data)
     try:
@@ -180,6 +182,15 @@ def test_a_loop_that_has_skipped_nothing_gets_the_rest_in_a_new_order(kind, take
 @pytest.mark.parametrize("kind", SHUFFLED)
 def test_a_loop_that_skips_its_finished_batches_keeps_its_order(kind):
     assert read_pass(SHUFFLED[kind], 2, taken=31) == read_pass(SHUFFLED[kind], 1)
+
+
+def test_a_loop_that_skips_its_only_finished_batch_keeps_its_order():
+    assert read_pass(SHUFFLED["shuffle"], 2, taken=2, saved_step=1) == read_pass(SHUFFLED["shuffle"], 1)
+
+
+def test_ranks_that_take_turns_in_a_shared_order_agree_on_it():
+    first, second, third = (read_pass(SHUFFLED["shuffle"], 2, taken=rank + 1, world_size=3) for rank in range(3))
+    assert first == second == third
 
 
 class SkippingBatchSampler(BatchSampler):

@@ -23,7 +23,7 @@ from zrun.formats.batches.step_seeds import derive_seeds
 
 _AT_PASS: Final = -1
 """The step number from which the new seeds are derived."""
-_READ_AHEAD: Final = 1
+READ_AHEAD: Final = 1
 """A prefetcher, such as Accelerate's, takes so many batches more than the loop has trained on."""
 
 
@@ -56,7 +56,7 @@ class ResumeLoaders:
             return
         seed = self._derive(sys.modules["torch"].initial_seed())
         for iterator in list(self._shuffled_passes):
-            if iterator._num_yielded <= max(backward_passes, 1) + _READ_AHEAD:  # noqa: SLF001 - no public name
+            if iterator._num_yielded <= max(backward_passes, 1) + READ_AHEAD:  # noqa: SLF001 - no public name
                 is_batched = iterator._auto_collation  # noqa: SLF001 - as above
                 iterator._sampler_iter = _shuffle(iterator._sampler_iter, seed, is_batched=is_batched)  # noqa: SLF001
         self._shuffled_passes.clear()

@@ -28,7 +28,7 @@ from zrun.watch.rank.set_up_seeds import SetUpSeeds
 from zrun.watch.steps.training import training_of
 from zrun.worker.startup import first_draws
 from zrun.worker.startup.read_states import ReadStates
-from zrun.worker.startup.resume_loaders import ResumeLoaders
+from zrun.worker.startup.resume_loaders import READ_AHEAD, ResumeLoaders
 
 _FEATURES: Final = {"random": "resume-seeds-python", "numpy.random": "resume-seeds-numpy", "torch": "resume-seeds"}
 """For each generator's module, the feature that has its hooks."""
@@ -139,13 +139,23 @@ class ResumeSeeds:
     def _before_update(self, _optimizer: object) -> None:
         may_load_later = False
         with self._guard:
-            self._loaders.shuffle_again(training_of(self._rank).protection_reporter.early_passes)
+            self._shuffle_again(training_of(self._rank).protection_reporter.early_passes)
             tracker = script_saves.current()  # None under a Session, which restores the generators itself
             # A disabled guard may have missed a restore.
             if tracker is not None and not self._guard.disabled and not self._seed_if_resumed(tracker):
                 may_load_later = tracker.resumption.may_warm_up or not tracker.resumption.has_taken_step
         if not may_load_later:
             self._remove()
+
+    def _shuffle_again(self, backward_passes: int) -> None:
+        # Ranks that share an order may have read different parts of it, and would then disagree on the rest.
+        if self._rank.world_size > 1 and self._shares_torch_seed():
+            return
+        # A loop that skips its only finished batch looks like one that reads ahead.
+        tracker = script_saves.current()
+        if tracker is not None and (save := tracker.resumption.loaded_save) is not None and save.step <= READ_AHEAD:
+            return
+        self._loaders.shuffle_again(backward_passes)
 
     def _remove(self) -> None:
         self._is_over = True
