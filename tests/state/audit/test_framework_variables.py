@@ -133,6 +133,15 @@ def test_a_script_that_has_restored_it_gets_no_further_forecast(attempt):
         assert not stop_reason(attempt(number, SOUND["restored by the script"], done=10))
 
 
+def test_an_average_that_a_callback_loads_gets_no_forecast_and_is_still_checked(attempt):
+    setup = f"{COPY}\nclass Keeper:\n    def load_state_dict(self, state): ema.load_state_dict(state)"
+    restoring = (f"{setup}\nif done: Keeper().load_state_dict(model.state_dict())", FOLLOW)
+    assert not stop_reason(attempt(1, restoring))
+    assert not attempt(2, restoring, done=10).count_risks()
+    with pytest.raises(ResumeRiskError, match="would lose ema"):
+        attempt(3, (setup, FOLLOW), done=10)
+
+
 def test_an_average_that_a_callback_holds_is_saved_with_it(attempt):
     assert not stop_reason(attempt(1, LOST["module"], held="ema"))
     assert not attempt(2, LOST["module"], done=10, held="ema").count_risks()

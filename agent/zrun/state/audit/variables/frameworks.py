@@ -67,6 +67,8 @@ class FrameworkVariables:
         self._latest: dict[str, tuple[weakref.ref[Tensor], int]] = {}
         """By key, the first tensor and the version in the latest scan."""
         self._restored: set[str] = set()
+        self._has_loader: set[str] = set()
+        """What a `load_state_dict` method writes, such as a callback's, which a resume calls. It gets no forecast."""
 
     def begin(self) -> None:
         """Call after the script's hooks for the start of training. Only the first call counts."""
@@ -82,7 +84,7 @@ class FrameworkVariables:
             return
 
         self._restored = {key for key, version in versions.items() if version != self._initial.get(key)}
-        names = self._name_lost(self._first_step)
+        names = self._name_lost(self._first_step, self._restored)
         if names:
             self._report_loss(names)
         self._announce()
@@ -107,6 +109,8 @@ class FrameworkVariables:
                 _, previous_version = previous.pop(key)
                 if version != previous_version and key not in changed and not _is_overwritten(walk, entry):
                     changed[key] = step
+                    if any(write.function == "load_state_dict" for write in walk.writes_in_training(entry)):
+                        self._has_loader.add(key)
 
         # The script has dropped the others, or has made them anew.
         changed = {key: changed_by for key, changed_by in changed.items() if key not in previous}
@@ -115,9 +119,9 @@ class FrameworkVariables:
             self._record()
             self._announce()
 
-    def _name_lost(self, step: float) -> list[str]:
+    def _name_lost(self, step: float, restored: set[str]) -> list[str]:
         """Return the paths of what a resume from `step` lacks."""
-        keys = [key for key, changed_by in self._changed.items() if changed_by <= step and key not in self._restored]
+        keys = [key for key, changed_by in self._changed.items() if changed_by <= step and key not in restored]
         paths = dict.fromkeys(key.partition(":")[2] for key in keys)
         return [path for path in paths if not Exemptions().covers(path)]
 
@@ -127,7 +131,7 @@ class FrameworkVariables:
 
     def _announce(self) -> None:
         reason = ""
-        if names := self._name_lost(math.inf):
+        if names := self._name_lost(math.inf, self._restored | self._has_loader):
             reason = (
                 f"a restart would lose {format_list(names, _MAX_NAMED)}, unless the script restores that "
                 f"(--set checkpoint.transient={','.join(names)} accepts the loss)"
