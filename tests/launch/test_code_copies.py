@@ -237,7 +237,9 @@ def test_a_copy_goes_with_its_last_run_and_takes_nothing_along(project):
     assert all((project.root / name).exists() for name in ("train.py", "data/a.bin", "../other/b"))
 
 
-@pytest.mark.parametrize("result", ["model.pt", "train.py", "__pycache__/model.pt", "../../copy.json"])
+@pytest.mark.parametrize(
+    "result", ["model.pt", "train.py", "__pycache__/model.pt", "../../copy.json", "../../out/a", "../../a.csv"]
+)
 def test_a_copy_with_a_result_or_without_its_record_stays(project, result):
     copy = project.copy()
     (copy / result).parent.mkdir(exist_ok=True)

@@ -8,7 +8,8 @@ A copy lies beside the runs, because the launches of a command and the tasks of 
             data            a link
             project/        the copy itself
 
-A *result* is any file or link in the tree that zrun has not put there, or whose content has changed since.
+A *result* is any file or link in the copy's folder that zrun has not put there, or whose content has changed since. It
+may lie beside the tree, since a computed path such as `Path(__file__).parents[2]` can lead further up than expected.
 """
 
 import hashlib
@@ -26,6 +27,11 @@ STORE: Final = ".zrun-code"
 """The folder of the copies, beside the runs."""
 TREE: Final = "tree"
 RECORD: Final = "copy.json"
+LOCK: Final = "in-use.lock"
+COMMANDS: Final = "commands"
+"""The folder with the records of the copy's commands. Each of srun's tasks may have another one."""
+UNFINISHED: Final = "unfinished"
+"""The file beside the tree to which a file is copied first."""
 FORMAT: Final = 1
 BYTECODE: Final = "__pycache__"
 _CHUNK_BYTES: Final = 1 << 20
@@ -148,7 +154,14 @@ def find_results(folder: Path) -> list[Path]:
                 results.append(path)
         return results
 
-    return search(record.tree)
+    others = (path for path in reads.list_folder(folder) if not _is_bookkeeping(path.name))
+    beside_tree = [path for path in others if reads.is_link(path) or not reads.is_folder(path) or _has_files(path)]
+    return [*search(record.tree), *beside_tree]
+
+
+def _is_bookkeeping(name: str) -> bool:
+    """The last are the record's temporary file, and what NFS leaves of a deleted file that is still open."""
+    return name in {TREE, RECORD, LOCK, COMMANDS, UNFINISHED} or name.startswith((f".{RECORD}.", ".nfs"))
 
 
 def _has_files(folder: Path) -> bool:

@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from zrun.client.stored import find_code_copy, read_spec
 from zrun.core import env
@@ -28,9 +28,6 @@ from zrun.launch.launch_record import FIRST_NODE
 from zrun.launch.same_command import Command
 from zrun.launch.supervisor import slurm_job
 from zrun.spec.identity.values import Differences
-
-_COMMANDS: Final = "commands"
-"""The folder in a copy with the records of its commands. Each of srun's tasks may have another one."""
 
 
 class Earlier(NamedTuple):
@@ -52,7 +49,7 @@ def note_use(record: CopyRecord, command: Command) -> None:
 
     folder = Path(record.folder)
     if not any(map(_is_exact, _compare(folder, command))):
-        make_folder(place := folder / _COMMANDS / uuid.uuid4().hex)
+        make_folder(place := folder / code_copies.COMMANDS / uuid.uuid4().hex)
         CommandRecord.of(RunFolder(folder), command.invocation.identity, has_twin=False).write(place)
 
 
@@ -120,7 +117,7 @@ def _list_matching(copies: list[Path], command: Command) -> Iterator[tuple[CopyR
 def _compare(folder: Path, command: Command) -> list[Differences]:
     """Compare with each command that has used the copy, which may have moved since."""
     comparisons = []
-    for record in filter(None, map(command_record.read, reads.list_folder(folder / _COMMANDS))):
+    for record in filter(None, map(command_record.read, reads.list_folder(folder / code_copies.COMMANDS))):
         before_moves = map(command.invocation.identity_before, possible_moves(record.folder.root, folder))
         for identity in (command.invocation.identity, *before_moves):
             if record.identity is not None and identity.settings == record.identity.settings:

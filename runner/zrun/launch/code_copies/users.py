@@ -9,11 +9,11 @@ from zrun.client import slurm_queue
 from zrun.client.stored import find_code_copy
 from zrun.core.host import locks
 from zrun.core.run_dir import RunFolder
+from zrun.formats.code_copies import LOCK
 from zrun.launch import runs
 from zrun.launch.repeats.liveness import has_processes
 from zrun.launch.supervisor import slurm_job
 
-_LOCK: Final = "in-use.lock"
 _held: Final[dict[Path, int]] = {}
 """The descriptors of this process's locks, by their copies."""
 
@@ -36,7 +36,7 @@ def is_live(run: RunFolder) -> bool:
 def hold(copy: Path) -> None:
     """Mark the copy as used until this process ends. Between two of its launches, a command has no live run."""
     if copy not in _held:
-        _held[copy] = os.open(copy / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        _held[copy] = os.open(copy / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     locks.lock(_held[copy], fcntl.LOCK_SH, copy)
 
 
@@ -49,7 +49,7 @@ def is_held_by_others(copy: Path, *, patience_s: float = 0.0) -> bool:
     """Raises OSError."""
     was_held = copy in _held
     release(copy)
-    handle = os.open(copy / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    handle = os.open(copy / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         locks.lock_within(handle, fcntl.LOCK_EX, copy, patience_s)
     except BlockingIOError:

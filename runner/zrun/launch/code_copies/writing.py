@@ -5,14 +5,10 @@ import shutil
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
 
 from zrun.core.storage import reads
-from zrun.formats.code_copies import CopiedFile, CopyRecord
+from zrun.formats.code_copies import UNFINISHED, CopiedFile, CopyRecord
 from zrun.launch.code_copies.layout import Layout
-
-_UNFINISHED: Final = "unfinished"
-"""The file beside the tree to which a file is copied first."""
 
 
 @dataclass(slots=True)
@@ -96,7 +92,7 @@ def _is_own_in_tree(record: CopyRecord, name: str) -> bool:
 
 def apply(record: CopyRecord, changes: Changes) -> None:
     """Change the copy, and store its record. Raises OSError."""
-    unfinished = Path(record.folder, _UNFINISHED)
+    unfinished = Path(record.folder, UNFINISHED)
     try:
         for name in changes.removed:
             (record.tree / name).unlink()
