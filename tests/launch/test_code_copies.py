@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from zrun.launch import runs
 from zrun.launch.code_copies import layout, providing, users
 from zrun.spec.copied_job import copy_variables, in_copy
 from zrun.spec.job import JobSpec, spec_to_dict
+from zrun.worker.startup import tree_removal
 
 
 class Project:
@@ -191,6 +193,23 @@ def test_copying_again_takes_the_edits_and_keeps_every_result(project, capsys):
     assert project.results() == ["a.py", "best.pt", "log.txt", "saves", "table.csv"]
 
 
+def test_copying_again_brings_back_no_checkpoint_that_the_job_has_deleted(project):
+    project.write({".gitignore": "/*.pt", "step-900.pt": "", "best.pt": "", "out/step-900.pt": "", "out/notes.txt": ""})
+    project.write({"out/checkpoint-900/config.json": "{}"})
+    project.git("init")
+    copy = project.copy()
+    shutil.rmtree(copy / "out")
+    (copy / "out").mkdir()
+    (copy / "step-900.pt").unlink()
+    (copy / "best.pt").unlink()
+    time.sleep(0.05)  # a file's times are coarser than the clock
+    project.write({"best.pt": "newer"})
+
+    project.resume()
+    assert [path.name for path in (copy / "out").iterdir()] == ["notes.txt"]
+    assert [path.name for path in copy.glob("*.pt")] == ["best.pt"]
+
+
 def test_copying_again_writes_and_deletes_nothing_through_a_link(project, tmp_path):
     project.write({"lib/a.py": "old", "lib/b.py": "old"})
     copy = project.copy()
@@ -211,6 +230,17 @@ def test_a_copy_that_another_job_uses_is_not_changed(project, monkeypatch):
     with pytest.raises(UsageError, match=f"{other.job} still uses"):
         project.resume()
     assert (copy / "train.py").read_text() == "old"
+
+
+def test_two_ranks_can_delete_a_linked_folder_at_once(project, monkeypatch):
+    (project.root / "out").mkdir()
+    link = project.copy() / "out"
+    monkeypatch.setenv("ZRUN_PROJECT_COPY", str(link.parent))
+    found_by_both = tree_removal._link_to_original(link)
+    monkeypatch.setattr(tree_removal, "_link_to_original", lambda _: found_by_both)
+    for _ in range(2):
+        tree_removal._rmtree(shutil.rmtree, link, ignore_errors=True)
+    assert not link.exists()
 
 
 def test_a_resumed_script_can_create_a_folder_that_was_deleted_in_the_project(project):
@@ -256,6 +286,35 @@ def test_only_absolute_paths_of_code_and_settings_lead_to_the_copy(project, tmp_
     outputs = [f"{alias}/out", f"--scores={alias}/scores.json", f"{alias}-2/a.py"]
     copy = project.copy(workdir=str(alias), run=[f"{alias}/train.py", f"--config={project.root}/a.yaml", *outputs])
     assert in_copy(project.spec).run == [f"{copy}/train.py", f"--config={copy}/a.yaml", *outputs]
+
+
+def test_a_command_can_name_a_result_in_another_copy(project):
+    earlier = project.copy()
+    (earlier / "model.pt").write_text("")
+    (earlier / "saved.yaml").write_text("")
+    relative = earlier.relative_to(project.root)
+    copy = project.copy(run=["eval.py", f"--weights={relative}/model.pt", f"{earlier}/saved.yaml", f"ls {relative}"])
+    _, weights, settings, text = in_copy(project.spec).run
+    assert (copy / weights.removeprefix("--weights=")).samefile(earlier / "model.pt")
+    assert (copy / settings).samefile(earlier / "saved.yaml")
+    assert text == f"ls {relative}"
+
+
+@pytest.mark.parametrize(
+    ("run", "is_warned"),
+    [
+        ("bash install.sh", True),
+        ("uv run --project . train.py", True),
+        ("uv run --project=. train.py", True),
+        ("uv run train.py --project mnist", False),
+        ("uv run --project /opt/tools train.py", False),
+        ("bash plain.sh", False),
+    ],
+)
+def test_a_command_that_installs_the_copy_gets_a_warning(project, capsys, run, is_warned):
+    project.write({"install.sh": "pip install -e .\n", "plain.sh": "# pip install -e .\nuv run train.py\n"})
+    project.copy(run=run.split())
+    assert ("import the copy" in capsys.readouterr().err) is is_warned
 
 
 FINDER = """

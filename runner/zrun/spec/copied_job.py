@@ -4,6 +4,7 @@ A stored job keeps the paths that the user has given, so that a later launch com
 translated just before the job runs. Only a launch below a command, which runs in the copy already, has the copy's.
 """
 
+import os
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Final
@@ -23,7 +24,7 @@ def in_copy(spec: JobSpec) -> JobSpec:
     """Return the job as it runs. An absolute path in `run` leads to the copy only if it names code or settings."""
     if (copy := spec.code_copy) is None:
         return spec
-    words = [_word_in_copy(word, copy) for word in spec.run]
+    words = [_word_in_copy(word, spec.workdir, copy) for word in spec.run]
     return replace(spec, workdir=path_in_copy(spec.workdir, copy), run=words)
 
 
@@ -36,8 +37,14 @@ def path_in_copy(path: str, copy: CodeCopy) -> str:
     return path
 
 
-def _word_in_copy(word: str, copy: CodeCopy) -> str:
+def _word_in_copy(word: str, workdir: str, copy: CodeCopy) -> str:
     option, equals, path = word.rpartition("=")
+    # A copy has no link to the other copies, so a result of theirs needs its absolute path.
+    store = PurePath(copy.folder).parent
+    if store.name in path and not PurePath(copy.project).is_relative_to(store):
+        absolute = PurePath(os.path.normpath(PurePath(to_project(copy).apply(workdir), path)))
+        if absolute.is_relative_to(store):
+            return word if PurePath(path).is_absolute() else f"{option}{equals}{absolute}"
     return option + equals + path_in_copy(path, copy) if path.endswith(CODE_SUFFIXES + SETTINGS_SUFFIXES) else word
 
 

@@ -29,7 +29,7 @@ def install(patches: Patches, _rank: RankContext) -> None:
 def _rmtree(original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
     """Stand in for `shutil.rmtree`. Any tree without the run directory goes straight to the original."""
     if env.get(env.PROJECT_COPY) and kwargs.get("dir_fd") is None and (link := _link_to_original(path)):
-        link.unlink()
+        link.unlink(missing_ok=True)  # another rank may be doing the same
         return
     run_dir = env.get(env.RUN_DIR)
     if run_dir and kwargs.get("dir_fd") is None and (tree := _tree_around(Path(run_dir), path)):

@@ -43,7 +43,12 @@ _SHORTEST_SECRET: Final = 8
 """A shorter one would be found in any file."""
 _EXIT_S: Final = 5.0
 """The command of a job that has just ended may need this long to exit."""
-_EDITABLE_INSTALL: Final = re.compile(r"\bpip3? install\b.* (-e|--editable)\b|\bsetup\.py develop\b|\bpoetry install\b")
+_EDITABLE_INSTALL: Final = re.compile(
+    r"^[^#\n]*\b(pip3? install\b.* (-e|--editable)\b|setup\.py develop\b|poetry install\b"
+    r"|uv (run|sync)( -\S+)* --project[ =](?![/~$]))",
+    re.MULTILINE,
+)
+"""A relative `--project` overrides UV_PROJECT."""
 
 
 def for_new_run(spec: JobSpec, runs_dir: Path, command: Command | None = None) -> JobSpec:
@@ -170,7 +175,7 @@ def _reuse(
     if is_renewed:
         _renew(record, spec, own_run)
     else:
-        say(f"zrun: the job continues in its copy of the code: {record.root}")
+        say(f"zrun: the job continues in its copy of the code, without later edits of the project: {record.root}")
     writing.remove_dead_links(record)
 
 
@@ -244,8 +249,12 @@ def _warn_of_gaps(spec: JobSpec, record: CopyRecord, selected: layout.Selected) 
     if selected.withheld:
         names = format_list([file.relative_to(record.project) for file in selected.withheld], _MOST_NAMED)
         say(f"zrun: the copy only links to {names}, because of a credential there, so an edit still reaches the job")
-    if _EDITABLE_INSTALL.search(spec.setup or ""):
-        say(
-            "zrun: warning: `setup` runs in the copy, so its editable install makes that environment import the copy, "
-            "also outside this job; install the project once yourself instead"
-        )
+    commands = {"`setup`": spec.setup or "", "the command": " ".join(spec.run)}
+    if script.endswith(".sh") and real.is_relative_to(record.tree.resolve()) and reads.is_file(real):
+        commands[script] = real.read_text(errors="replace")
+    for name, text in commands.items():
+        if _EDITABLE_INSTALL.search(text):
+            say(
+                f"zrun: warning: {name} runs in the copy, so its editable install makes that environment import the "
+                "copy, also outside this job; install the project once yourself instead, and give uv no --project"
+            )

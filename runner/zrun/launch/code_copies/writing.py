@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from zrun.core.storage import reads
-from zrun.formats.code_copies import UNFINISHED, CopiedFile, CopyRecord
+from zrun.formats.code_copies import LOCK, UNFINISHED, CopiedFile, CopyRecord
+from zrun.formats.script_saves.file_types import Kind, kind_of_name
 from zrun.launch.code_copies.layout import Layout
 
 
@@ -30,7 +31,8 @@ def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
     """Compare the copy with what it should hold. Raises OSError.
 
     A link stays one, since the job may have saved through it. A folder that the job has created gets nothing of the
-    project's folder of that name, which may hold another job's checkpoints.
+    project's folder of that name, which may hold another job's checkpoints. Nor does such a checkpoint return once
+    the job has deleted it.
     """
     changes = Changes()
     changes.removed = [name for name in record.files if name not in wanted.files and _is_own_in_tree(record, name)]
@@ -38,7 +40,9 @@ def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
     own_folders = set(record.folders)
 
     def is_free(name: str) -> bool:
-        return name in removed or not reads.exists(record.tree / name, follow_links=False)
+        is_absent = not reads.exists(record.tree / name, follow_links=False)
+        was_made = name in record.files or name in record.links or name in own_folders
+        return name in removed or (is_absent and not (was_made and _is_old_checkpoint(record, name)))
 
     usable: set[str] = set()
     new_folders: set[str] = set()
@@ -53,7 +57,7 @@ def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
         elif not reads.is_link(path) and reads.is_folder(path) and (name in own_folders or not record.folders):
             usable.add(name)
             changes.layout.folders += [] if name in own_folders else [name]  # the record has been lost
-        elif name not in record.links:
+        elif name not in record.links and reads.exists(path, follow_links=False):
             changes.kept.append(name)
 
     for name, text in wanted.links.items():
@@ -65,6 +69,15 @@ def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
         elif _parent(name) in usable:
             _compare_file(record, name, original, changes)
     return changes
+
+
+def _is_old_checkpoint(record: CopyRecord, name: str) -> bool:
+    """Whether the original looks like a checkpoint, and is untouched since the copy was first made."""
+    original = Path(os.path.normpath(Path(record.project, os.path.relpath(name, record.place))))
+    is_checkpoint = kind_of_name(original) is not Kind.OTHER and not Path(record.project).is_relative_to(original)
+    status = reads.find_status(original) if is_checkpoint else None
+    made = reads.find_status(Path(record.folder, LOCK))  # it is never written
+    return status is not None and made is not None and status.st_ctime_ns <= made.st_mtime_ns
 
 
 def _compare_file(record: CopyRecord, name: str, original: Path, changes: Changes) -> None:
