@@ -434,7 +434,7 @@ def test_all_attempts_are_the_same_on_another_machine(make_run, write_log, capsy
         write_log(folder, attempt, 0, [f"error of {attempt}", "end"], level="error")
     local_lines = messages(capsys, "--attempt", "all", *options)
 
-    def read(job, route, *, tail, attempt, first_error, from_start=None, page="", **_):
+    def read(job, route, *, tail, attempt, first_error=None, from_start=None, page="", **_):
         options = {"from_start": bool(from_start), "page": page, "all_attempts": attempt == "all"}
         query = coordinator_logs.LogQuery(tail, None, first_error == "true", **options)
         return coordinator_logs.query_logs(folder, query, merge.Filter(), set())
