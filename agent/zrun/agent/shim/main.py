@@ -244,14 +244,15 @@ class Shim:
             self._agent.send_keepalive()
 
     def _serve_while_killing(self) -> None:
-        """Serve what cannot wait minutes for the ranks' exits: the lease, and the start of a snapshot's writer."""
+        """Serve what cannot wait minutes for the ranks' exits: the lease, the standbys, and a snapshot's writer."""
         self._send_keepalive()
         if self._over:
             return
         if any(key.fileobj is self._agent.control for key, _ in self._selector.select(0)):
             self._requests.extend(map(json.loads, self._agent.read_requests()))
         for request in list(self._requests):
-            if request["do"] == "lease-state" or (request["do"] == "spawn" and request["name"] == SNAPSHOT_WRITER):
+            starts_writer = request["do"] == "spawn" and request["name"] == SNAPSHOT_WRITER
+            if starts_writer or request["do"] in {"lease-state", "hurry-standbys"}:
                 self._requests.remove(request)
                 self._handle(request)
 
