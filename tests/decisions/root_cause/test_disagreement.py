@@ -48,8 +48,9 @@ def test_no_view_calls_an_early_exit_a_crash(capsys):
     play = fails(running(), 1, EXIT, LOST_PEER, step=60)
     views = render(fails(goes_on(play, 2), 2, EXIT, LOST_PEER, step=60), capsys)
 
-    assert views["verdict"].splitlines()[:3] == [
+    assert views["verdict"].splitlines()[:4] == [
         f"{play.job.job} FAILED: the ranks took different paths",
+        "  decided   deterministic: the same failure twice without progress in between",
         "  where     rank 0 in barrier at train.py:10 (phase step, step 61)",
         "            rank 1 exited with code 0 (step 60)",
     ]
