@@ -34,5 +34,6 @@ def test_a_gpu_under_an_ordinary_load_is_healthy_and_not_throttled(trial, logs):
     samples = logs.records("sample")
     assert all(sample["gpus"] for sample in samples), f"NVML gave no readings: {samples[0]}"
     assert max(sample["utilization"] for sample in samples) > 0.5, "NVML did not show the load"
+    assert any(sample["working"] for sample in samples), "NVML showed no memory traffic"
     complaints = [text for sample in samples for text in (*sample["problems"], *sample["throttled"].values())]
     assert not complaints, f"in {len(samples)} samples, zrun reports: {complaints}"

@@ -190,6 +190,7 @@ def _update_detector(detector: HangDetector, job: JobRecord, reports: Sequence[J
     detector.tracers = _merge_by_rank(report.tracers for report in reports)
     detector.meeting_positions = _merge_by_rank(report.meetings for report in reports)
     detector.uses_session = all(report.session for report in reports)
+    detector.gpus_work = any(report.gpus_work for report in reports)
     detector.group_timeouts = _merge_by_rank(report.group_timeouts for report in reports)
     collective_limit_s = max((report.collective_limit_s for report in reports), default=0.0)
     detector.collective_wait_limit = collective_limit(job.spec.watchdog, collective_limit_s)

@@ -373,6 +373,8 @@ class JobReport(msgspec.Struct, frozen=True):
     """rank -> the debugger or profiler that holds it stopped. Its row has state T, as after a signal."""
 
     # The job's part of the node's hardware
+    gpus_work: bool = False
+    """A GPU that the ranks can see was reading or writing its memory at the newest reading."""
     hidden_gpus: list[int] = []
     """The GPUs among the node's readings that the ranks cannot see."""
     hardware_problem: str = ""

@@ -41,6 +41,7 @@ int nvmlDeviceGetMaxClockInfo(long gpu, u32 type, u32 *mhz) { *mhz = 1980; retur
 int nvmlDeviceGetUtilizationRates(long gpu, u32 *rates) {
     while (state(gpu, "hang")) usleep(10000);
     rates[0] = 90;
+    rates[1] = state(gpu, "traffic");
     return 0;
 }
 

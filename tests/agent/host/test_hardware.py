@@ -99,6 +99,16 @@ def test_a_job_is_judged_by_the_gpus_that_its_ranks_see(set_gpu, selection, hidd
 
 
 @needs_compiler
+@pytest.mark.parametrize(("traffic", "selection", "works"), [(3, None, True), (3, "0", False), (0, None, False)])
+def test_a_job_works_while_a_gpu_that_it_sees_has_memory_traffic(set_gpu, traffic, selection, works):
+    set_gpu("traffic", traffic)
+    monitor = HardwareMonitor(lambda: None)
+    monitor.gpu_monitor = GpuMonitor(lambda: None)
+    monitor.gpu_monitor.sample = read_once()
+    assert monitor.add_to_job(JobReport(Doing.RUNNING, 1, 1), selection).gpus_work is works
+
+
+@needs_compiler
 def test_new_errors_and_a_stuck_driver_are_reported(set_gpu, monkeypatch):
     monkeypatch.setattr(gpu_monitor, "SAMPLE_S", 0.02)
 

@@ -72,6 +72,14 @@ def test_one_gpu_may_take_minutes_for_its_queue_even_if_a_restart_is_cheap(loop)
     assert 170 <= StallingJob(loop, 1).train(20.0).stall("kernel").ended_s <= 180
 
 
+@pytest.mark.parametrize("loop", ["plain", "trainer", "session"])
+@pytest.mark.parametrize(("ranks", "lasts_s"), [(1, 25 * MINUTE), (2, 9 * MINUTE)])
+def test_a_long_queue_of_kernels_is_work(loop, ranks, lasts_s):
+    outcome = StallingJob(loop, ranks).train(20.0).stall("queue", lasts_s=lasts_s)
+    assert outcome.ended_s == NEVER
+    assert "busy" in outcome.lines[0]
+
+
 @pytest.mark.parametrize(("kind", "phase", "loop", "ranks"), CELLS)
 def test_a_stall_is_named_within_a_minute_and_ends_on_time(kind, phase, loop, ranks):
     job = job_in(phase, loop, ranks)

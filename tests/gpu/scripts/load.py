@@ -32,6 +32,7 @@ def main():
                 "sample",
                 gpus=[msgspec.to_builtins(gpu) for gpu in sample.gpus],
                 utilization=max((gpu.utilization or 0 for gpu in sample.gpus), default=0),
+                working=sample.working,
                 throttled=sample.throttled,
                 problems=sample.problems,
                 reader_failure=sample.reader_failure,

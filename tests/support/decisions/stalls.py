@@ -27,7 +27,7 @@ from zrun.wire.report import Protection, Wait
 NEVER = math.inf
 LINE = "train.py:7"
 RAISED_TIMEOUT_S = 3720.0
-ON_DEVICE = {"kernel", "link", "first-collective", "cycle"}
+ON_DEVICE = {"kernel", "queue", "link", "first-collective", "cycle"}
 AT_CREATION = {"unconnected", "idle-absentee", "busy-absentee"}
 WAITS = {
     "locked": Wait.LOCKED,
@@ -100,6 +100,7 @@ class StallingJob:
         age_s = 1.0
         while age_s < lasts_s and self.job.stage in TRAINING:
             meter.record(_totals(kind, age_s, works_s), disturbed=False)
+            self.detector.gpus_work = kind == "queue" or age_s < 6  # the last reading before the stall shows work
             self._look(*self._stalled_ranks(kind, phase, age_s, works=meter.works))
             view = stall_view(self.job, self.detector.pause, {self.ranks - 1: LINE, 0: LINE}, self.play.now, 0.0)
             if view is not None and (line := console.line_for(view, self.play.now, self.job.job)):

@@ -32,6 +32,8 @@ class GpuSample(msgspec.Struct, frozen=True):
     problem: str = ""
     throttled: dict[str, str] = {}
     """Why the driver has lowered a GPU's clock, by the GPU's index."""
+    working: tuple[int, ...] = ()
+    """The indices of the GPUs that read or write their memory."""
     uuids: dict[int, str] = {}
     reader_failure: str = ""
     """Why there are no readings, if the reader has failed before its first. That says nothing about the GPUs."""

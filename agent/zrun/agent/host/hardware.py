@@ -43,6 +43,7 @@ class HardwareMonitor:
         """Return a job's report with what differs for ranks whose CUDA_VISIBLE_DEVICES is `selection`."""
         sample = self.gpu_monitor.sample if self.gpu_monitor else GpuSample()
         seen = sample.seen_with(selection)
+        report = replace(report, gpus_work=any(gpu.index in sample.working for gpu in seen.gpus))
         hidden_gpus = [gpu.index for gpu in sample.gpus if gpu not in seen.gpus]
         if not hidden_gpus:
             return report

@@ -138,6 +138,15 @@ class GpuReader:
                 reasons[index] = _find_throttling(nvml.nvmlDeviceGetHandleByIndex(index))
         return {index: reason for index, reason in reasons.items() if reason}
 
+    def read_working(self) -> list[int]:
+        """Return the GPUs that read or write their memory. One whose kernel only spins is utilized, but not listed."""
+        working = []
+        for index in self._indices:
+            with contextlib.suppress(nvml.NVMLError):  # `read` reports a lost GPU
+                if nvml.nvmlDeviceGetUtilizationRates(nvml.nvmlDeviceGetHandleByIndex(index)).memory:
+                    working.append(index)
+        return working
+
     def _read_gpu(self, index: int) -> list[Any]:
         try:
             handle = nvml.nvmlDeviceGetHandleByIndex(index)
@@ -207,7 +216,12 @@ def main() -> None:
         if stdin_is_readable and not os.read(0, 4096):
             return  # stdin has closed
         if reader.poll_events() or stdin_is_readable:
-            sample = {"gpus": reader.read(), "throttled": reader.read_throttling(), "uuids": reader.uuids}
+            sample = {
+                "gpus": reader.read(),
+                "throttled": reader.read_throttling(),
+                "working": reader.read_working(),
+                "uuids": reader.uuids,
+            }
             print(json.dumps(sample), flush=True)
 
 

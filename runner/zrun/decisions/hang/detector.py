@@ -80,6 +80,8 @@ class HangDetector:
         """Each process group's timeout, with zrun and without. Set by the caller."""
         self.uses_session = False
         """Whether the script uses Session. Set by the caller."""
+        self.gpus_work = False
+        """Whether one of the job's GPUs reads or writes its memory. Set by the caller."""
         self.is_idle = False
         """Whether the ranks may be waiting for work, so that this time is no stall. Set by the caller."""
 
@@ -202,6 +204,7 @@ class HangDetector:
             meeting_positions=self.meeting_positions,
             uses_session=self.uses_session,
             group_timeouts=self.group_timeouts,
+            gpus_work=self.gpus_work,
             gaps_s=self._observer.gaps.total_s,
         )
 

@@ -222,7 +222,7 @@ def _weigh_signs(
 def _describe_work(stall: Stall) -> str:
     if stall.activity is Activity.BLOCKED:
         return f"blocked in {stall.blocked_in}"
-    return "at work (CPU, files, network or output)"
+    return "at work (CPU, GPU, files, network or output)"
 
 
 def _signs_of_waiting(context: CheckContext, diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> list[str]:

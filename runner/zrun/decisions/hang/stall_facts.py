@@ -19,6 +19,8 @@ WEAK_EVIDENCE_FACTOR: Final = 1.5
 """A rank that computes, and for which no other waits, is suspected only after this multiple of its limit."""
 _ARRIVED_S: Final = 1.0
 """A rank that has been in a collective for less than this may only be passing through."""
+_GPU_READING_AGE_S: Final = 8.0
+"""The agents' readings of the GPUs can be this old, and so still show the work before a shorter stall."""
 
 
 class _Wait(NamedTuple):
@@ -105,12 +107,19 @@ def _find_activity(
         return Activity.BUSY
     if Wait.LOCKED in waits:
         return Activity.LOCKED
+    if context.gpus_work and any(map(_awaits_queued_kernels, culprits)):
+        return Activity.BUSY
     if on_purpose:
         return Activity.WAITING
 
     # On a CPU, a large collective takes long and shows as work. A rank may also work beside an asynchronous one.
     is_stuck = _do_all_wait(diagnosis, live_ranks) and not any(observed.works for observed in live_ranks)
     return Activity.STUCK if is_stuck else Activity.IDLE
+
+
+def _awaits_queued_kernels(observed: ObservedRank) -> bool:
+    """A device shows no progress until it has finished its whole queue, which can take minutes."""
+    return observed.device_stalled and observed.no_progress_s > _GPU_READING_AGE_S
 
 
 def _do_all_wait(diagnosis: Diagnosis, live_ranks: Sequence[ObservedRank]) -> bool:

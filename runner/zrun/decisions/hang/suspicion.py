@@ -49,6 +49,8 @@ class CheckContext:
     """Whether the script uses Session."""
     group_timeouts: Mapping[int, tuple[float, float]]
     """By process group: the timeout that it has, and the one that it would have without zrun."""
+    gpus_work: bool = False
+    """Whether one of the job's GPUs reads or writes its memory."""
     gaps_s: float = 0.0
     """The attempt's time in gaps (gaps.py)."""
 

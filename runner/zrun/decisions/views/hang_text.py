@@ -42,7 +42,8 @@ def describe_hang(event: Suspected, line: str | None) -> str:
         involved = format_ranks([*event.ranks, *event.sides])
         return f"{involved} {_AMONG_RANKS[event.kind]}{f' at {lines}' if lines else at}"
     if event.kind == "device-stuck":
-        return f"the device of {who} is stuck"
+        is_busy = event.stall is not None and event.stall.activity is Activity.BUSY
+        return f"the device of {who} is {'busy, without progress' if is_busy else 'stuck'}"
     if event.kind == "slow":
         return f"{format_ranks_with(event.ranks, 'is slow, and keeps', 'are slow, and keep')} the others waiting{at}"
     return _describe_activity(event, line)
