@@ -6,7 +6,6 @@ with it. The agent's *launcher* is the process that has started it, for example 
 
 import asyncio
 import contextlib
-import importlib.metadata
 import math
 import os
 import signal
@@ -47,6 +46,7 @@ from zrun.agent.snapshot_protection import protect_snapshot
 from zrun.core import env
 from zrun.core.errors import Exit
 from zrun.core.ids import new_incarnation_id
+from zrun.core.release import RELEASE
 from zrun.wire.frames import PROTOCOL
 from zrun.wire.order import (
     Ack,
@@ -541,7 +541,7 @@ class Agent:
     def _hello(self) -> Hello:
         self._networks = networks()
         with_secrets = [name for name, job in self._jobs.items() if job.config.secrets]
-        return Hello(PROTOCOL, self.node, self.boot, importlib.metadata.version("zrun"), with_secrets)
+        return Hello(PROTOCOL, self.node, self.boot, RELEASE, with_secrets)
 
     def _report(self) -> list[Up]:
         self._report_serial += 1

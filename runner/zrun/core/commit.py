@@ -36,7 +36,7 @@ def _git(root: Path, *arguments: str) -> str:
 
 def describe_version() -> str:
     """Return the installed version, with the commit where it is known."""
-    from importlib.metadata import version
+    from zrun.core.release import RELEASE  # the build hook cannot import zrun
 
     commit = find_commit()
-    return version("zrun") + (f" (commit {commit})" if commit else "")
+    return RELEASE + (f" (commit {commit})" if commit else "")

@@ -6,7 +6,6 @@ writing to disk), so the agent runs it in a thread.
 
 import asyncio
 import ctypes
-import importlib.metadata
 import json
 import os
 import platform
@@ -27,6 +26,7 @@ from zrun.agent.launch.torchrun import SHM
 from zrun.core import env
 from zrun.core.host import syscalls
 from zrun.core.host.ports import PORTS, is_free
+from zrun.core.release import RELEASE
 
 # A program for the job's interpreter, which may have other packages than the agent's.
 _TORCH_PROGRAM: Final = """
@@ -80,7 +80,7 @@ def probe_node(python: str, workdir: str, folder: str) -> dict[str, Any]:
     `python` is the job's interpreter and runs in `workdir`. `folder` holds the runs; if empty, the disk is not probed.
     """
     return {
-        "zrun": importlib.metadata.version("zrun"),
+        "zrun": RELEASE,
         "host": socket.gethostname(),
         "kernel": platform.release(),
         "python": {"path": python, **_run_probe(lambda: _torch(python, workdir))},

@@ -19,6 +19,7 @@ from zrun.cli.output import console
 from zrun.client.stored import read_verdict
 from zrun.core import env
 from zrun.core.errors import Exit, UsageError
+from zrun.core.release import RELEASE
 from zrun.core.resume_advice import repeat_command
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import last_incident
@@ -147,9 +148,7 @@ def select_backend(on: str, agents: str | None, spec: JobSpec) -> Backend:
         if not hosts:
             raise UsageError("--on ssh requires a list of hosts", "add `placement: {hosts: [a, b]}` to the job file")
         coordinator_host = find_local_address(ssh.resolve_host(hosts[0]))
-        from importlib.metadata import version
-
-        ssh.check(hosts, version("zrun"))
+        ssh.check(hosts, RELEASE)
         return Backend(coordinator_host, hosts=tuple(hosts))
 
     if agents:
