@@ -23,7 +23,8 @@ import urllib.request
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-VENV = ROOT / ".venv"
+VENV = ROOT / os.environ.get("ZRUN_TESTS_VENV", ".venv")
+"""tests/run names another folder if `.venv` has an older Python than the tests need."""
 CONSTRAINTS = ROOT / "deploy" / "constraints.txt"
 NEEDED_BYTES = 3 << 30
 NEWEST_PYTHON = (3, 15)
@@ -173,7 +174,10 @@ def main() -> None:
     parser.add_argument("--extras", default="", help="an extra of pyproject.toml, for example test")
     parser.add_argument("--no-compile", action="store_true", help="compile modules when they are first imported")
     parser.add_argument("--check", action="store_true", help="only tell by the exit code whether this python will do")
+    parser.add_argument("--has-torch", action="store_true", help="only tell whether this python has a usable torch")
     options = parser.parse_args()
+    if options.has_torch:
+        raise SystemExit(0 if importable_torch() else 1)
     if options.check:
         raise SystemExit(0 if is_usable_python() else 1)
     extras = options.extras

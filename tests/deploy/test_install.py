@@ -20,16 +20,19 @@ print(found)
 """
 
 
-@pytest.mark.parametrize(("has_torch", "chosen"), [(False, "3.15"), (True, "3.16")])
-def test_a_python_is_chosen_for_which_there_is_a_torch(tmp_path: Path, has_torch: bool, chosen: str) -> None:
+@pytest.mark.parametrize(
+    ("default", "has_torch", "chosen"),
+    [(16, False, "3.15"), (16, True, "3.16"), (11, False, "3.15"), (11, True, "3.11")],
+)
+def test_the_python_that_has_torch_is_chosen_or_else_that_of_the_tests(tmp_path, default, has_torch, chosen):
     shutil.copy(ROOT / "zrun", tmp_path)
-    for name, minor in (("python3", 16), ("python3.15", 15), ("python3.12", 12)):
+    for name, minor in (("python3", default), ("python3.15", 15), ("python3.12", 12)):
         # It runs the real check as that version, and prints its version in place of an installation.
         (tmp_path / name).write_text(f"""#!{sys.executable}
 import sys
 sys.path.insert(0, "{ROOT / "deploy"}")
 import install
-if "--check" not in sys.argv:
+if len(sys.argv) == 2:
     sys.exit("3.{minor}")
 sys.version_info = (3, {minor}, 0)
 install.VENV = install.Path("{tmp_path / ".venv"}")
