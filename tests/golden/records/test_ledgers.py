@@ -17,7 +17,7 @@ from zrun.formats.script_saves.save_replay import replay_saves
 from zrun.restart.resume import call_history, call_matching, failed_restores
 from zrun.restart.resume.settings import SHAPES
 from zrun.restart.script_saves import latest
-from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
+from zrun.restart.script_saves.keeping.removed_saves import RemovedSaves
 from zrun.restart.script_saves.option_tries import Try, TryOutcome, next_try
 from zrun.restart.script_saves.options import outcomes
 from zrun.state.resize.resizer import Resizer

@@ -15,8 +15,8 @@ from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.save_replay import replay_early_saves
 from zrun.restart.script_saves import digest
-from zrun.restart.script_saves.other_weights import OtherWeights
-from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
+from zrun.restart.script_saves.keeping.other_weights import OtherWeights
+from zrun.restart.script_saves.keeping.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.resumption.initial_state import InitialState
 from zrun.restart.verify.references import Beginning, References
 from zrun.spec.job import spec_from_dict

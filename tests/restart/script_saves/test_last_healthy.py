@@ -8,8 +8,8 @@ import pytest
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.script_saves.history import SaveId
-from zrun.restart.script_saves.recording.backups import Backups
-from zrun.restart.script_saves.recording.last_healthy import LastHealthySave
+from zrun.restart.script_saves.keeping.backups import Backups
+from zrun.restart.script_saves.keeping.last_healthy import LastHealthySave
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 

@@ -18,7 +18,8 @@ from tests.worker.hooked import install
 from zrun.core.host import file_system
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import kept_files
-from zrun.restart.script_saves import hooks, native_files, replacement_keeper, room
+from zrun.restart.script_saves import hooks, native_files, room
+from zrun.restart.script_saves.keeping import replacement_keeper
 from zrun.watch.errors import failed_writes
 from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import StepSource, training_of

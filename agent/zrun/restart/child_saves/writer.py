@@ -25,9 +25,9 @@ from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.child_saves import description
 from zrun.restart.child_saves.description import Description
 from zrun.restart.child_saves.earlier_saves import is_in_series, ranks_save_weights
-from zrun.restart.child_saves.preservation import ChildPreserver
 from zrun.restart.script_saves import hooks
 from zrun.restart.script_saves.contents import Trained, contents_of
+from zrun.restart.script_saves.keeping.child_preserver import ChildPreserver
 from zrun.restart.script_saves.resolving import resolve
 from zrun.watch.objects import digests
 from zrun.watch.process import file_stream

@@ -8,7 +8,9 @@ the files that the ranks write between two steps.
     contents.py                 tells whether a saved value has weights and an optimizer's state
     tracker.py                  passes the events to the other parts; start here
     tracking_guard.py           records that an error has made it miss an event, and missed_files.py makes up for that
-    recording/                  records the saves, and preserves those that a restart would destroy
+    operations.py               passes each write, rename and deletion to the next two
+    recording/                  records the saves
+    keeping/                    keeps the files that the script is about to destroy
     announcements/              tells the agent when a save is complete
     latest.py                   finds the newest complete save of the earlier attempts
     handover.py                 passes that to the script, through restart_args.py or resume_option.py
@@ -17,11 +19,7 @@ the files that the ranks write between two steps.
     resumption/                 decides whether the script has then resumed
     earlier_output/             gets a restart past a set-up that refuses the job's output folder
     extra_saves.py              manages the saves that zrun has asked for, with staging.py, shield.py and held_files.py
-    original_keeper.py          keeps the files that a restart destroys, for as long as zrun may have to end it
-    other_weights.py            preserves the first checkpoint from which a resume has got other weights
+    scratch_folders.py          hides such a save while it is written or deleted
     overwrites.py               warns of a save in place, and reports a file that a fault has destroyed in one
     repeated_training.py        ends a restart that would train again after an error in the script's last lines
-    replacement_keeper.py       preserves the other saves, such as a best model, that a resumed script replaces
-    rescue_saves.py             keeps the checkpoint that a save in the script's cleanup replaces
-    scratch_folders.py          hides such a save while it is written or deleted
 """

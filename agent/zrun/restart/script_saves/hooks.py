@@ -26,10 +26,10 @@ from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import held_files, own_errors, refused_classes
 from zrun.restart.script_saves.announcements.announcer import Announcer
 from zrun.restart.script_saves.extra_saves import extra_saves_of
-from zrun.restart.script_saves.original_keeper import OriginalKeeper
-from zrun.restart.script_saves.other_weights import OtherWeights
+from zrun.restart.script_saves.keeping.original_keeper import OriginalKeeper
+from zrun.restart.script_saves.keeping.other_weights import OtherWeights
+from zrun.restart.script_saves.keeping.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.repeated_training import RepeatedTraining
-from zrun.restart.script_saves.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.resolving import resolve
 from zrun.restart.script_saves.rotation import RotationWarning
 from zrun.restart.script_saves.tracker import Tracker

@@ -2,7 +2,7 @@
 
 The coordinator says whether the restart follows such an error; see decisions/job/recovery/late_errors.py. A script that
 has only ever exported its weights does not start again. Any other gets a trial, which shows whether it loads its save.
-If it does not, the agent puts back the files that original_keeper.py has kept.
+If it does not, the agent puts back the files that keeping/original_keeper.py has kept.
 """
 
 import os

@@ -19,16 +19,17 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, history, kept_files
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves import held_files, rescue_saves
+from zrun.restart.script_saves import held_files
 from zrun.restart.script_saves.appends import Appends, OpenOutputs
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
-from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
 from zrun.restart.script_saves.handover import Handover
+from zrun.restart.script_saves.keeping import rescue_saves
+from zrun.restart.script_saves.keeping.backups import Backups
+from zrun.restart.script_saves.keeping.removed_saves import RemovedSaves
 from zrun.restart.script_saves.missed_files import add_missed_files
+from zrun.restart.script_saves.operations import FileOperations
 from zrun.restart.script_saves.overwrites import OverwriteWarning
 from zrun.restart.script_saves.own_files import list_own_folders
-from zrun.restart.script_saves.recording.backups import Backups
-from zrun.restart.script_saves.recording.operations import FileOperations
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.restart.script_saves.recording.uncounted_saves import UncountedSaves
 from zrun.restart.script_saves.resumption.evidence import ResumeEvidence

@@ -1,1 +1,1 @@
-"""Records the script's saves as it writes them, and backs up the files that it destroys. Start with operations.py."""
+"""Records the script's saves as it writes them. Start with recorder.py."""

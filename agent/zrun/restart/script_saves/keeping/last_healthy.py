@@ -10,7 +10,7 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
-from zrun.restart.script_saves.recording.backups import Backups
+from zrun.restart.script_saves.keeping.backups import Backups
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 

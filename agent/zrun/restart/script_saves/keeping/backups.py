@@ -4,7 +4,7 @@ from pathlib import Path
 
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SavedFile
-from zrun.restart.script_saves.earlier_output.removed_saves import NOT_PRESERVED
+from zrun.restart.script_saves.keeping.removed_saves import NOT_PRESERVED
 from zrun.watch.rank.context import RankContext
 
 

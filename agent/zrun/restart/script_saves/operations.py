@@ -17,9 +17,9 @@ from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves import staging
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
-from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
-from zrun.restart.script_saves.recording.backup_rules import BackupRules
-from zrun.restart.script_saves.recording.backups import Backups
+from zrun.restart.script_saves.keeping.backup_rules import BackupRules
+from zrun.restart.script_saves.keeping.backups import Backups
+from zrun.restart.script_saves.keeping.removed_saves import RemovedSaves
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.watch.process.file_events import FileEvent, Operation

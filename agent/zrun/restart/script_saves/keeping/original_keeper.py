@@ -29,9 +29,9 @@ from zrun.formats.script_saves import history, kept_files, originals
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.originals import Originals, Version, version_of
+from zrun.restart.script_saves.keeping.tracker_parts import TrackerParts
 from zrun.restart.script_saves.own_files import is_the_scripts
 from zrun.restart.script_saves.resumption.machine import WARM_UP_STEPS
-from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.verification import verifier_of
 from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation
@@ -54,7 +54,7 @@ class _Write:
 class OriginalKeeper:
     """Follows one process of an automatic restart. Call `on_event` under the tracker's pause."""
 
-    def __init__(self, tracker: Tracker) -> None:
+    def __init__(self, tracker: TrackerParts) -> None:
         self.is_active = False
         """True while zrun may put something back."""
         self._tracker = tracker
@@ -251,7 +251,7 @@ class OriginalKeeper:
         return history.existing_saved_files(self._tracker.entries)
 
     def _find_preserved(self, path: Path, status: os.stat_result) -> Path | None:
-        """Return the copy that recording/backups.py has just made of an earlier attempt's save, if it has."""
+        """Return the copy that backups.py has just made of an earlier attempt's save, if it has."""
         if (file := self._earlier_files.get(path)) is None:
             return None
         place = self._tracker.handover.backup_dir / kept_files.name_in(file.attempt, path, self._workdir)

@@ -7,8 +7,8 @@ Each attempt has forgotten the scores of all before it, so any attempt's copy ma
 preempted hundreds of times, on a disk that others share, or under a quota that no call shows. So the copies of all but
 the last attempts stay only while they are small. A save of the script that lacks room gets the space of all.
 
-recording/series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
-without having resumed is left to recording/backup_rules.py.
+series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
+without having resumed is left to backup_rules.py.
 """
 
 import os
@@ -28,8 +28,8 @@ from zrun.formats.script_saves import file_types, kept_files, replaced_saves
 from zrun.formats.script_saves.saves import pattern
 from zrun.formats.script_saves.ultralytics_calls import replay_calls
 from zrun.restart.script_saves import room
-from zrun.restart.script_saves.recording.series import OtherSaves, may_hold_training
-from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.script_saves.keeping.series import OtherSaves, may_hold_training
+from zrun.restart.script_saves.keeping.tracker_parts import TrackerParts
 from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import StepSource, training_of
@@ -45,7 +45,7 @@ _MAX_REPORTED: Final = 3
 class ReplacementKeeper:
     """A listener of the tracker. It moves files away, so it must come after the others."""
 
-    def __init__(self, tracker: Tracker) -> None:
+    def __init__(self, tracker: TrackerParts) -> None:
         self._tracker = tracker
         self._rank = tracker.rank
         self._guard = Guard("the preservation of replaced saves", self._rank.warn)

@@ -19,7 +19,7 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.save_replay import replay_saves
-from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.script_saves.keeping.tracker_parts import TrackerParts
 from zrun.watch.process.file_events import FileEvent, Operation
 
 _PRESERVED: Final = "preserved-for-other-weights"
@@ -29,7 +29,7 @@ _PRESERVED: Final = "preserved-for-other-weights"
 class OtherWeights:
     """The verifier calls `preserve`, and the tracker calls `on_event`."""
 
-    def __init__(self, tracker: Tracker) -> None:
+    def __init__(self, tracker: TrackerParts) -> None:
         self._tracker = tracker
         self._guard = Guard("the preservation of a checkpoint", tracker.rank.warn)
 

@@ -13,9 +13,9 @@ from zrun.core.storage import reads
 from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.kept_files import files_of
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.script_saves.earlier_output.removed_saves import RemovedSaves
-from zrun.restart.script_saves.recording.backups import Backups
-from zrun.restart.script_saves.recording.last_healthy import LastHealthySave
+from zrun.restart.script_saves.keeping.backups import Backups
+from zrun.restart.script_saves.keeping.last_healthy import LastHealthySave
+from zrun.restart.script_saves.keeping.removed_saves import RemovedSaves
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.watch.rank.context import RankContext

@@ -1,0 +1,17 @@
+"""Keeps the script's files that it is about to destroy. Each rule has its own reason, and its own lifetime.
+
+To *keep* a file is to link, move or copy it to a *place*; see formats/script_saves/kept_files.py.
+
+    Rule                    Keeps                                                  Until
+    backup_rules.py         an earlier attempt's log, or its unloaded save         the user deletes it
+    last_healthy.py         the last save before a loss that is not finite         the user deletes it
+    removed_saves.py        the saves that a restarted set-up deletes              zrun has restored its own state
+    rescue_saves.py         what a save in the script's cleanup replaces           that save is known to be whole
+    original_keeper.py      any file that a restart destroys                       zrun can no longer end that restart
+    other_weights.py        the first save from which a resume got other weights   the user deletes it
+    replacement_keeper.py   a save from which a resumed job has not resumed        the space is needed
+    child_preserver.py      an unloaded save that a child process replaces         the user deletes it
+
+backup_rules.py applies the first three rules, and stores their files with backups.py. The next four follow it among the
+tracker's listeners, in this order. The last runs in the child.
+"""
