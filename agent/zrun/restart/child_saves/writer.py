@@ -125,7 +125,7 @@ class _Writer:
         """The parts of the training state that the current save holds so far."""
         self._required_parts = Holds.WEIGHTS
         """What the current save must hold before its files are entered."""
-        self._preserver = ChildPreserver(training, self._ledger)
+        self._preserver = ChildPreserver(self._ledger)
 
     def loaded(self, value: object) -> None:
         if Holds.WEIGHTS in contents_of(value, Trained(self._shapes)):

@@ -9,7 +9,6 @@ forced saves, the *extra saves*, to hide them from the program's rotation.
 attempt can put the file back after a kill.
 """
 
-import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -50,7 +49,7 @@ def put_back_all(earlier: list[Entry], say: Callable[[str], object]) -> None:
                 # someone may have added files to it.
                 continue
             # The file is back, or else a forced save has succeeded and replaced it.
-            remove_place(place)
+            kept_files.delete(place.parent)
 
 
 def _is_there(path: Path) -> bool:
@@ -98,11 +97,3 @@ def put_back(place: Path, path: Path, aside: Path | None = None) -> None:
     replaced.mkdir()
     place.lstat()
     kept_files.put_back(place, path, [aside or replaced / path.name])
-
-
-def remove_place(place: Path) -> None:
-    """Delete the folder that the Shield has made for `place`, and the run directory's store if that is now empty."""
-    shutil.rmtree(place.parent, ignore_errors=True)
-    if place.parent.parent.name == kept_files.STORE:
-        with suppress(OSError):  # it holds something else
-            place.parent.parent.rmdir()

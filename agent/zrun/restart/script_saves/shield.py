@@ -24,7 +24,7 @@ from zrun.core import env
 from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types, kept_files
 from zrun.restart.script_saves.extra_saves import ExtraSaves, name_of
-from zrun.restart.script_saves.held_files import HELD, RELEASED, put_back, remove_place
+from zrun.restart.script_saves.held_files import HELD, RELEASED, put_back
 from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import training_of
 
@@ -145,7 +145,7 @@ class Shield:
             with suppress(OSError):
                 self._held[path] = kept_files.keep(path, [place], means)
                 return
-            remove_place(place)
+            kept_files.delete(place.parent)
 
     def release(self) -> None:
         """Call after a forced save that has succeeded on all ranks, and after any other call. Raises OSError."""
@@ -161,7 +161,7 @@ class Shield:
                     self._extras.rank.warn(f"{situation}, and is kept as {place}")
                     continue
                 # The file is back, or the program has renamed or replaced it. Either way, `place` is no longer needed.
-                remove_place(place)
+                kept_files.delete(place.parent)
 
     def undo(self) -> None:
         """Call after a forced save that has failed. Raises OSError."""
@@ -174,7 +174,7 @@ class Shield:
                         path.unlink()
             for path, place in self._held.items():
                 put_back(place, path)
-                remove_place(place)
+                kept_files.delete(place.parent)
 
     def _append_to_ledger(self, event: str, **fields: object) -> None:
         if self._extras.ledger is not None:

@@ -18,6 +18,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -124,6 +125,17 @@ def copy_back(place: Path, path: Path, size: int) -> None:
         while block := kept_file.read(min(_BLOCK_BYTES, size - script_file.tell())):
             script_file.write(block)
         script_file.truncate()
+
+
+def delete(folder: Path) -> None:
+    """Delete a folder of places, and the store or the fallback around it if that is now empty."""
+    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(OSError):  # it holds something else
+        if folder.parent.name == STORE:
+            folder.parent.rmdir()
+        elif folder.parent.parent.name == FALLBACK:
+            folder.parent.rmdir()
+            folder.parent.parent.rmdir()
 
 
 def is_folder(path: Path) -> bool:

@@ -9,14 +9,12 @@ Each attempt has a folder for what it replaces, at the first of these that is on
 """
 
 import os
-import shutil
 import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Entry
 
@@ -90,14 +88,3 @@ def measure(folder: Path) -> int:
     with suppress(OSError):
         return sum(path.lstat().st_size for path in kept_files.files_of(folder))
     return 0
-
-
-def delete(folder: Path) -> bool:
-    """Delete an attempt's folder, and return whether it existed."""
-    existed = reads.exists(folder)
-    shutil.rmtree(folder, ignore_errors=True)
-    if folder.parent.parent.name == kept_files.FALLBACK:
-        with suppress(OSError):  # they hold something else
-            folder.parent.rmdir()
-            folder.parent.parent.rmdir()
-    return existed

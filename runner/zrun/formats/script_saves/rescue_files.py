@@ -10,7 +10,6 @@ the script had meant to. `path` and `place` are as in kept_files.py, and each pl
 A warning names the files that were put back. After the last attempt on several nodes, only the agent's log has it.
 """
 
-import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -54,7 +53,7 @@ def settle(entries: Sequence[Entry]) -> Undone | None:
     )
     if not is_ruined:
         for entry in kept:
-            _remove_place(Path(entry["place"]))
+            kept_files.delete(Path(entry["place"]).parent)
         return None
 
     for entry in kept:
@@ -105,12 +104,4 @@ def _put_back(entry: Entry) -> None:
         place.lstat()
         _aside(entry).parent.mkdir()  # fails in all but the first process
         kept_files.put_back(place, Path(entry["path"]), [_aside(entry)])
-        _remove_place(place)
-
-
-def _remove_place(place: Path) -> None:
-    shutil.rmtree(place.parent, ignore_errors=True)
-    for folder in place.parents[1:3]:  # the store, or the job's folder in the fallback and the fallback itself
-        if kept_files.FALLBACK in folder.parts or folder.name == kept_files.STORE:
-            with suppress(OSError):  # it holds something else
-                folder.rmdir()
+        kept_files.delete(place.parent)

@@ -13,21 +13,19 @@ from zrun.core import env
 from zrun.core.storage import reads
 from zrun.formats.script_saves import history, kept_files
 from zrun.formats.script_saves.ledger import Ledger
-from zrun.restart.child_saves.description import Description
 from zrun.watch.process import file_stream
 
 
 class ChildPreserver:
-    """Runs in the child. `training` describes the rank's training, such as the number of its attempt."""
+    """Runs in the child, with the rank's `ledger`."""
 
-    def __init__(self, training: Description, ledger: Ledger) -> None:
-        self._training = training
+    def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
 
     @cached_property
     def _unloaded_files(self) -> history.Files:
         """The files of earlier attempts, unless this one has resumed."""
-        attempt = self._training.attempt
+        attempt = self._ledger.attempt
         entries = self._ledger.read() if attempt > 1 else []
         # Both events record a load: "resumed" before the first step, and "warmed-up" after some warm-up steps.
         if any(entry["attempt"] == attempt and entry["event"] in {"resumed", "warmed-up"} for entry in entries):
@@ -39,7 +37,7 @@ class ChildPreserver:
         with file_stream.paused():
             file = self._unloaded_files.pop(path, None)
             if file is not None and reads.is_file(path):
-                store = Path(env.get(env.RUN_DIR) or self._training.node_dir, kept_files.STORE)
+                store = Path(env.get(env.RUN_DIR) or self._ledger.node_dir, kept_files.STORE)
                 backup_name = kept_files.name_in(file.attempt, path, Path.cwd())  # such as attempt-1/out/last.pt
                 # The backup goes into the store or, if that fails, into a folder beside the file.
                 destinations = kept_files.places(store, backup_name, beside=path.parent)

@@ -286,7 +286,9 @@ class ReplacementKeeper:
             return any(self._delete(folder, reason) for folder in list(self._folders) if folder.parent == store)
 
     def _delete(self, folder: Path, reason: str) -> bool:
-        is_deleted = replaced_saves.delete(folder) and not reads.exists(folder)
+        existed = reads.exists(folder)
+        kept_files.delete(folder)
+        is_deleted = existed and not reads.exists(folder)
         if is_deleted:
             self._report(SAVE_NOT_KEPT, f"the earlier saves in {folder} were deleted {reason}", folder)
         return is_deleted
