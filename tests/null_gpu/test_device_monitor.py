@@ -189,3 +189,21 @@ def test_the_heartbeat_and_the_abort_outlast_a_blocked_driver(start, torch_versi
     assert_beats(heartbeat)
     if torch_version == build.OLD_BACKEND:  # the new one first joins its watchdog, which the driver blocks
         until("the abort", lambda: "ncclCommAbort" in log.read_text(), 20)
+
+
+SESSION_ON_SECOND_GPU = """
+from zrun.worker import Session
+
+model = torch.nn.Linear(8, 8).to("cuda:1")
+optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)  # Adam itself opens a context on GPU 0
+with Session(model=model, optimizer=optimizer) as run:
+    for _ in run.steps(3):
+        model(torch.ones(8, device="cuda:1")).sum().backward()
+        optimizer.step()
+assert controls.contexts() == [1]
+"""
+
+
+def test_a_session_without_a_group_leaves_the_first_gpu_alone(start):
+    stage, ranks, _ = start(SESSION_ON_SECOND_GPU)
+    assert ranks.wait() == 0, stage.story()

@@ -5,6 +5,7 @@ import threading
 from itertools import islice
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from zrun.watch.objects.wrappers import as_object_list
@@ -16,9 +17,17 @@ _single_groups: list[Any] = []
 """Holds the newest default group, if the job has one rank."""
 
 
-def _on_accelerator(models: Any) -> bool:
-    """Return whether any model has its first parameter on CUDA."""
-    return any(first.is_cuda for model in as_object_list(models) for first in islice(model.parameters(), 1))
+def _choose_backend(rank: int, models: Any) -> dict[str, Any]:
+    """Return the arguments of `init_process_group` for the devices of the models' first parameters."""
+    gpus = [
+        first.device for model in as_object_list(models) for first in islice(model.parameters(), 1) if first.is_cuda
+    ]
+    if not gpus or not dist.is_nccl_available():
+        return {"backend": "gloo"}
+    # Unless it gets a device, torch 2.16 opens a context on the local rank's GPU.
+    usual_index = dist.get_node_local_rank(fallback_rank=rank) % torch.cuda.device_count()
+    device = None if any(gpu.index == usual_index for gpu in gpus) else gpus[0]
+    return {"backend": "cpu:gloo,cuda:nccl", "device_id": device}
 
 
 def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
@@ -26,11 +35,11 @@ def ensure_group(rank: int, world_size: int, models: Any) -> tuple[int, int]:
     if not dist.is_available():
         return 0, 1
     if not dist.is_initialized():
-        backend = "cpu:gloo,cuda:nccl" if _on_accelerator(models) and dist.is_nccl_available() else "gloo"
+        backend = _choose_backend(rank, models)
         if world_size > 1:
-            dist.init_process_group(backend)
+            dist.init_process_group(**backend)
         else:  # a single process may have no MASTER_ADDR or MASTER_PORT
-            dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=1)  # type: ignore[attr-defined]
+            dist.init_process_group(**backend, store=dist.HashStore(), rank=rank, world_size=1)  # type: ignore[attr-defined]
         atexit.register(_destroy_group)
     # Keep the group alive: torch can deadlock when its last owner, which may be a DDP model, lets go of it.
     if dist.get_world_size() == 1:
