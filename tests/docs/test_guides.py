@@ -32,7 +32,6 @@ def test_the_guide_shows_the_job_file_that_it_submits():
     [
         (GUIDES / "session.md", 0, "epochs"),
         (GUIDES / "session.md", 2, "accelerated"),
-        (ROOT / "README.md", 0, "epochs"),
     ],
 )
 def test_the_shown_edit_is_that_of_the_example(page, number, example):

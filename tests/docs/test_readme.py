@@ -1,8 +1,8 @@
-"""The README's job runs as shown, and its table says what the tests run."""
+"""The README's job runs as shown, and the manual's table says what the tests run."""
 
 import pytest
 from tests.docs.reader import ROOT, Reader
-from tests.docs.readme_table import README, find_tests, read_cells
+from tests.docs.strategy_table import find_tests, read_cells
 
 
 def test_the_table_has_the_combinations_that_are_tested():
@@ -25,4 +25,4 @@ def test_a_page_shows_the_job_file_that_it_launches(page, example):
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_job_hangs_and_resumes_as_shown(tmp_path):
-    Reader(tmp_path).follow(README)
+    Reader(tmp_path).follow(ROOT / "README.md")

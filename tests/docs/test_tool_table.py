@@ -15,5 +15,5 @@ def test_the_table_of_tools_is_the_generated_one():
 
 
 def test_the_readme_names_only_tools_that_are_tested():
-    names = re.search(r"tools\.md\) such as (.*)\.", (ROOT / "README.md").read_text())[1]
-    assert set(re.split(r", | and ", names)) <= {tool.title for tool in TOOLS.values()}
+    names = re.search(r"tools\.md\) \| (.*) and others", (ROOT / "README.md").read_text())[1]
+    assert set(names.split(", ")) <= {tool.title for tool in TOOLS.values()}

@@ -1,4 +1,4 @@
-"""The README's table of hangs holds on default settings, and other faults get their true cause."""
+"""The manual's table of hangs holds on default settings, and other faults get their true cause."""
 
 from tests.gpu import checks
 from tests.gpu.trials import TRAINER, Faulty, LongHang, Preempted, Turn, each
@@ -7,7 +7,7 @@ from zrun.core.errors import Exit
 
 NAMED_S = 60
 ENDED_S = 190
-"""The README's three minutes, and time to print the report on a busy machine."""
+"""The manual's three minutes, and time to print the report on a busy machine."""
 
 
 def check_recovered(logs, bare, trial, *expected):

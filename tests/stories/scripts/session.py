@@ -1,4 +1,4 @@
-"""The README's loop with Session and Loader."""
+"""The manual's loop with Session and Loader."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The README's loop with Session and Loader, on GPUs with FSDP2."""
+"""The manual's loop with Session and Loader, on GPUs with FSDP2."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The jobs in which an unedited loop resumes from its own checkpoint. The README's table lists their strategies."""
+"""The jobs in which an unedited loop resumes from its own checkpoint. The manual's table lists their strategies."""
 
 ROWS = [
     # The writer, the strategy, the export, the step of the export, and the fault.

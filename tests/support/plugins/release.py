@@ -61,7 +61,7 @@ class Progress:
 
 def find_required(config, tests):
     """The groups of tests of which the check needs one each."""
-    from tests.docs import readme_table  # making its table of combinations takes a second
+    from tests.docs import strategy_table  # making its table of combinations takes a second
 
     table = tiers.read_table(config, "tiers")["release"]
     groups = [[test] for test in tests if test.removeprefix("tests/").startswith(tuple(table))]
@@ -72,8 +72,8 @@ def find_required(config, tests):
     golden = [test for test in tests if test.startswith("tests/golden/")]
     groups += [[test] for test in golden if any(version in test for version in wanted)]
 
-    tests_by_cell = readme_table.find_tests()
-    return groups + [tests_by_cell[cell] for cell, text in readme_table.read_cells().items() if text == "Yes"]
+    tests_by_cell = strategy_table.find_tests()
+    return groups + [tests_by_cell[cell] for cell, text in strategy_table.read_cells().items() if text == "Yes"]
 
 
 def parse_version(version):
@@ -96,7 +96,7 @@ class Selection:
 
         required = find_required(config, shard_by_test)
         if tiers.is_whole_suite(config) and (missing := set().union(*required).difference(collected)):
-            raise pytest.UsageError(f"the README's table relies on tests that do not exist: {sorted(missing)}")
+            raise pytest.UsageError(f"the manual's table of combinations relies on tests that do not exist: {sorted(missing)}")
         groups = [[test for test in group if test in shard_by_test] for group in required]
         seconds = release.estimate_durations(long_tests, durations.read_durations(config))
         chosen = release.choose(seconds, in_ci=in_ci, groups=list(filter(None, groups)))

@@ -1,4 +1,4 @@
-"""The README's table of loops and strategies, and the tests behind each of its cells."""
+"""The manual's table of loops and strategies, and the tests behind each of its cells."""
 
 from collections import defaultdict
 from pathlib import Path
@@ -7,7 +7,7 @@ from tests.combinations.table import rows
 from tests.support.e2e import own_writers
 from tests.support.e2e.strategies import JOBS
 
-README = Path(__file__).parents[2] / "README.md"
+PAGE = Path(__file__).parents[2] / "docs/concepts/layers.md"
 LOOPS = {
     "Trainer,": "trainer",
     "Lightning,": "lightning",
@@ -31,7 +31,8 @@ def read_cells():
 
 
 def _read_row(first_words):
-    (line,) = [line for line in README.read_text().splitlines() if line.startswith(f"| {first_words}")]
+    table = PAGE.read_text().partition("### Tested combinations")[2]
+    (line,) = [line for line in table.splitlines() if line.startswith(f"| {first_words}")]
     return line.strip("| ").split(" | ")[2:]
 
 
