@@ -168,6 +168,29 @@ def test_a_stuck_kernel_shows_without_collectives(start, wait):
     assert Flag.DEVICE_COLLECTIVES not in state.flags
 
 
+REFUSED_PROBE = """
+from zrun.watch.objects import devices
+
+def refuse_once(*_):
+    devices.record_event = record_event
+    raise RuntimeError("operation would make the legacy stream depend on a capturing blocking stream")
+
+record_event = devices.record_event
+devices.record_event = refuse_once
+torch.ones(2).cuda()
+while devices.record_event is refuse_once:
+    time.sleep(0.01)
+pause("refused")
+"""
+
+
+def test_a_capture_that_begins_just_before_a_probe_does_not_end_the_monitor(start):
+    stage, ranks, heartbeat = start(REFUSED_PROBE)
+    await_pause(stage, ranks, "refused")
+    assert_advances(heartbeat)
+    assert not stage.notes("warning")
+
+
 def test_each_call_of_zruns_threads_blocks_without_the_gil(start):
     stage, ranks, _ = start(EACH_CALL_BLOCKED)
     await_pause(stage, ranks, "blocked")
