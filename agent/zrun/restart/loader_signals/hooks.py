@@ -2,7 +2,7 @@
 
 Slurm sends SIGTERM to every process of a job, but the rank needs batches until it has saved. So:
 
-1. `_start` starts a worker with SIGTERM blocked, which protects it while it starts up.
+1. `_prepare` has a worker start with SIGTERM blocked, which protects it while it starts up.
 2. The worker sets up its *shield* (shield.py). From then on SIGTERM does nothing to it, and END_SIGNAL ends it.
 3. When the rank itself sends SIGTERM to a worker, `_before_kill` adds END_SIGNAL, so that the worker does end.
 
@@ -14,9 +14,9 @@ srun also sends its task's processes the signals that warn of the time limit. On
 import multiprocessing
 import os
 import signal
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -26,8 +26,9 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import WORKER_LOOP
 from zrun.core.host.warning_signals import WARNINGS
 from zrun.restart.loader_signals import shield
+from zrun.watch.rank import new_processes
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.new_processes import PickledCode
+from zrun.watch.rank.new_processes import NewProcess, PickledCode, ProcessSetUp
 
 _SHIELDS: Final = {
     ("torch.utils.data._utils.worker", WORKER_LOOP): shield.shield_worker,
@@ -52,49 +53,43 @@ for number in handled:
 signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
 """
 
-_starting = threading.local()
-"""While this thread starts a process that gets a shield, `set_up` is the function for that."""
 _shielded: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
 """By pid, the handle that multiprocessing keeps of each process with a shield."""
 
 
 def install(patches: Patches, rank: RankContext) -> None:
-    patches.around("BaseProcess.start", _start, optional=True)
+    new_processes.subscribe(patches, _prepare)
     # This listens to Python's audit event for `os.kill`. It has a guard of its own, because the workers that have a
     # shield need it even after the rest of the feature has failed.
     patches.on_audit_events(Guard("ending a loader's workers", rank.warn).wrap(_before_kill), optional=False)
-    os.register_at_fork(after_in_child=_after_fork)
 
 
-def _start(original: Callable[..., Any], process: Any, /) -> Any:
-    """Wrap `Process.start`, and arrange for the new process to set up its shield if it needs one."""
-    target = getattr(process, "_target", None)
-    set_up = _SHIELDS.get((getattr(target, "__module__", ""), getattr(target, "__name__", "")))
-    if set_up is None:
-        return original(process)
+def _prepare(child: NewProcess) -> ProcessSetUp | None:
+    """Arrange for the new process to set up its shield, if it needs one."""
+    put_up = _SHIELDS.get(child.function)
+    if put_up is None:
+        return None
 
-    # Under spawn and forkserver, the child unpickles its Process object, and so runs the code in this attribute.
-    code = _SET_UP.format(path=shield.__file__, function=set_up.__name__, unblock=_UNBLOCK)
     warnings = _unblocked_warnings()
-    variables = {"handled": _handled_warnings(), "blocked": warnings}
-    vars(process)["_zrun_shield"] = [PickledCode(code), PickledCode(_IGNORE_WARNINGS, variables)]
-    # A forked child unpickles nothing. It finds the function here, in `_after_fork`.
-    _starting.set_up = set_up
-    try:
-        # A Process whose `_start_method` is None uses the default method.
-        start_method = getattr(process, "_start_method", "fork") or multiprocessing.get_start_method()
-        if start_method == "forkserver":
-            result = original(process)  # the child inherits the block from the fork server; see `install_fork_server`
-        else:
-            with _blocking(warnings if start_method == "spawn" else []):
-                result = shield.call_with_sigterm_blocked(original, process)
-    finally:
-        _starting.set_up = None
-        del vars(process)["_zrun_shield"]
+    # A Process whose `_start_method` is None uses the default method.
+    start_method = getattr(child.process, "_start_method", "fork") or multiprocessing.get_start_method()
+    # A child of the fork server inherits the block from that; see `install_fork_server`.
+    blocked: dict[str, list[int]] = {"forkserver": [], "spawn": [signal.SIGTERM, *warnings]}
+    return ProcessSetUp(
+        after_fork=partial(_shield_forked, put_up),
+        after_arguments=[
+            PickledCode(_SET_UP.format(path=shield.__file__, function=put_up.__name__, unblock=_UNBLOCK)),
+            PickledCode(_IGNORE_WARNINGS, {"handled": _handled_warnings(), "blocked": warnings}),
+        ],
+        blocked_signals=blocked.get(start_method, [signal.SIGTERM]),
+        after_start=partial(_remember, child.process),
+    )
 
-    # Keep the handle, since its `returncode` can be read without reaping the child, unlike `process.exitcode`.
-    _shielded[process.pid] = process._popen  # noqa: SLF001
-    return result
+
+def _remember(process: Any, error: BaseException | None) -> None:
+    if error is None:
+        # Keep the handle, since its `returncode` can be read without reaping the child, unlike `process.exitcode`.
+        _shielded[process.pid] = process._popen  # noqa: SLF001
 
 
 def _handled_warnings() -> list[int]:
@@ -107,22 +102,9 @@ def _unblocked_warnings() -> list[int]:
     return list(set(WARNINGS) - signal.pthread_sigmask(signal.SIG_BLOCK, ())) if env.get(env.TASK) else []
 
 
-@contextmanager
-def _blocking(numbers: list[int]) -> Iterator[None]:
-    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+def _shield_forked(put_up: Callable[[], None]) -> None:
     try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
-
-
-def _after_fork() -> None:
-    set_up = getattr(_starting, "set_up", None)
-    if set_up is None:
-        return
-    _starting.set_up = None  # the process never returns from `start`, and may fork again
-    try:
-        set_up()
+        put_up()
         for number in _handled_warnings():  # the rank's handler would save and requeue from here too
             signal.signal(number, lambda *_: None)
     except Exception:
@@ -150,28 +132,27 @@ def install_fork_server(patches: Patches, _rank: RankContext) -> None:
 
     def ensure_running(original: Callable[..., Any], /, *args: Any) -> Any:
         # `original` would start the resource tracker, which unblocks SIGTERM. So start that before blocking.
-        with _blocking(_unblocked_warnings()):
+        with new_processes.blocking(_unblocked_warnings()):
             patches.module.resource_tracker.ensure_running()
             return shield.call_with_sigterm_blocked(original, *args)
 
     patches.around("ForkServer.ensure_running", ensure_running, optional=True)
-    patches.around("spawn.get_preparation_data", _preparation_data)
+    new_processes.subscribe_to_preparation(patches, "spawn.get_preparation_data", _unblock_without_shield)
 
 
-def _preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Wrap the function whose result each new child unpickles first.
+def _unblock_without_shield(set_ups: Mapping[str, ProcessSetUp]) -> list[PickledCode]:
+    """Every child of the fork server inherits its block.
 
-    Every child of the fork server inherits its block. One that gets no shield must unblock those signals again,
-    unless the script has blocked them itself.
+    One that gets no shield must unblock those signals again, unless the script has blocked them itself.
     """
-    data = original(*args, **kwargs)
-    if getattr(_starting, "set_up", None) is not None:
-        return data
+    if "loader-signals" in set_ups:
+        return []
+    codes = []
     if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ()):
-        data["zrun_unblock"] = PickledCode(_UNBLOCK)
+        codes.append(PickledCode(_UNBLOCK))
     if warnings := _unblocked_warnings():
-        data["zrun_warnings"] = PickledCode(_IGNORE_WARNINGS, {"handled": [], "blocked": warnings})
-    return data
+        codes.append(PickledCode(_IGNORE_WARNINGS, {"handled": [], "blocked": warnings}))
+    return codes
 
 
 def install_shm_manager(patches: Patches, _rank: RankContext) -> None:

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,8 +26,9 @@ from zrun.core.diagnosis.script_import import ScriptImport, describe_import
 from zrun.core.hooks.patches import Patches
 from zrun.core.host import procfs
 from zrun.watch.errors import exit_condition, worker_deaths
+from zrun.watch.rank import new_processes
 from zrun.watch.rank.context import RankContext
-from zrun.watch.rank.new_processes import PickledCode, is_loader_worker
+from zrun.watch.rank.new_processes import NewProcess, PickledCode, ProcessSetUp
 from zrun.watch.script_hooks import script_hooks_of
 
 _REMOVE_MARKER: Final = """
@@ -69,31 +71,27 @@ class ScriptImports:
         self._numbers = itertools.count()
         self._has_warned = False
 
-    def start(self, original: Callable[..., Any], process: Any, /) -> Any:
-        """Wrap `Process.start`."""
+    def prepare(self, child: NewProcess) -> ProcessSetUp | None:
         folder = env.get(env.SHM_DIR)
-        if not folder or self._rank.is_forked_child or not is_loader_worker(process):
-            return original(process)
+        if not folder or self._rank.is_forked_child or not child.is_loader_worker:
+            return None
 
-        # Attributes are pickled and unpickled in order. So the marker exists from when the rank has pickled the dataset
-        # until the worker begins to unpickle it. A fork pickles nothing, and gets no marker.
+        # The marker exists from when the rank has pickled the dataset until the worker begins to unpickle it. A fork
+        # pickles nothing, and gets no marker.
         marker = Path(folder, f"importing-{os.getpid()}-{next(self._numbers)}")
-        process.__dict__ = {
-            "_zrun_imported": PickledCode(_REMOVE_MARKER, {"marker": str(marker)}),
-            **vars(process),
-            "_zrun_importing": _CallsOnPickling(lambda: self._begin(process, marker)),
-        }
-        try:
-            return original(process)
-        except (ConnectionError, EOFError):
-            if process in self._starts:
-                self._starts[process].has_lost_connection = True
-            raise
-        except BaseException:
-            self._starts.pop(process, None)
-            raise
-        finally:
-            del vars(process)["_zrun_imported"], vars(process)["_zrun_importing"]
+        return ProcessSetUp(
+            before_arguments=[PickledCode(_REMOVE_MARKER, {"marker": str(marker)})],
+            after_arguments=[_CallsOnPickling(partial(self._begin, child.process, marker))],
+            after_start=partial(self._note_error, child.process),
+        )
+
+    def _note_error(self, process: Any, error: BaseException | None) -> None:
+        if error is None or process not in self._starts:
+            return
+        if isinstance(error, (ConnectionError, EOFError)):
+            self._starts[process].has_lost_connection = True
+        else:
+            del self._starts[process]
 
     def _begin(self, process: Any, marker: Path) -> None:
         # This runs inside the script's call, so it must not raise. Without a marker, nothing is reported.
@@ -128,7 +126,7 @@ class ScriptImports:
 
 def install(patches: Patches, rank: RankContext) -> None:
     imports = rank.part(ScriptImports)
-    patches.around("BaseProcess.start", imports.start, optional=True)
+    new_processes.subscribe(patches, imports.prepare)
     script_hooks_of(rank).stall_callbacks.append(patches.guard.wrap(imports.warn_at_stall))
 
 

@@ -3,7 +3,7 @@
 A *worker* is a process that is likely to train. It is set up before any of the script's code runs in it, so that its
 saves are tracked. For each process of `mp.spawn(train)`:
 
-1. `Process.start` leads to `_Spawner.start`, which collects what the worker needs in a WorkerStart.
+1. `Process.start` leads to `_Spawner.prepare`, which collects what the worker needs in a WorkerStart.
 2. multiprocessing pickles the data that prepares the new process, and zrun adds the WorkerStart.
 3. Unpickling that runs entry.py, which sets the worker up. In a forked worker, a fork handler does so instead.
 
@@ -11,13 +11,11 @@ Any other process is set up only if it joins a process group. It then reads its 
 file that exists for as long as the script does not train by itself.
 """
 
-import os
 import pickle
-import runpy
-import threading
-from collections.abc import Callable
+from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,33 +25,33 @@ from zrun.core.hooks.patches import Patches, is_on
 from zrun.core.host import atomic_files, procfs
 from zrun.watch.process import own_modules, script_children
 from zrun.watch.process.script_children import Worker
+from zrun.watch.rank import new_processes
 from zrun.watch.rank.context import RankContext
+from zrun.watch.rank.new_processes import NewProcess, PickledCode, ProcessSetUp
 from zrun.worker.spawned import joining
 from zrun.worker.spawned.child import WorkerStart, set_up
 from zrun.worker.spawned.new_workers import NewWorkers, find_tracker
 
 _ENTRY: Final = str(Path(__file__).with_name("entry.py"))
+_RUN_ENTRY: Final = f"import runpy; runpy.run_path({_ENTRY!r}, {{'ARGUMENTS': arguments}}, '__zrun_worker__')"
+"""This needs only the standard library, so a worker without zrun starts too."""
 
 
-class _Starting(threading.local):
-    """Describes the process that this thread is starting, for the hooks that run inside `Process.start`."""
+@dataclass(frozen=True, kw_only=True)
+class _ChildSetUp(ProcessSetUp):
+    """Also says which hooks the process needs if it does not inherit them."""
 
     worker: WorkerStart | None = None
-    may_join = False
+    may_join: bool = False
     """It needs the hooks that notice a process group."""
-    may_save = False
+    may_save: bool = False
     """It is no worker, but may save for the script, as a pool's process does. It needs the hooks for that."""
-    may_upload = False
+    may_upload: bool = False
     """It needs the hooks that keep zrun's files out of uploads."""
 
 
-_starting: Final = _Starting()
-
-
 def install(patches: Patches, rank: RankContext) -> None:
-    spawner = rank.part(_Spawner)
-    patches.around("BaseProcess.start", spawner.start, optional=True)
-    os.register_at_fork(after_in_child=spawner.after_fork)
+    new_processes.subscribe(patches, rank.part(_Spawner).prepare)
 
 
 def install_invitation(patches: Patches, rank: RankContext) -> None:
@@ -76,27 +74,19 @@ class _Spawner:
         self._new_workers = NewWorkers(rank)
         self._is_inviting = False
 
-    def start(self, original: Callable[..., Any], process: Any, /) -> Any:
-        """Wrap `Process.start`. `worker_start` is None for a process that is no worker."""
-        worker_start = self._guard.wrap(self._new_workers.prepare)(process)
+    def prepare(self, child: NewProcess) -> ProcessSetUp:
+        worker = self._guard.call(self._new_workers.prepare, child.process)
         self.invite()
 
-        _starting.worker = worker_start
-        # A process that serves torch, such as a loader's, needs no hooks.
-        _starting.may_join = self._is_inviting and not joining.serves_torch(process)
-        _starting.may_save = worker_start is None and not joining.serves_torch(process) and is_on("child-saves")
-        _starting.may_upload = not joining.serves_torch(process) and is_on("child-uploads")
-        try:
-            result = original(process)
-        finally:
-            _starting.worker = None
-            _starting.may_join = False
-            _starting.may_save = False
-            _starting.may_upload = False
-
-        if worker_start is not None and (stat := procfs.read_stat(process.pid)) is not None:
-            script_children.workers.append(Worker(stat.proc, joining.is_from_torch_spawn(process)))
-        return result
+        serves_script = not joining.serves_torch(child.process)  # any other, such as a loader's, needs no hooks
+        return _ChildSetUp(
+            after_fork=None if worker is None else partial(self._set_up_forked, worker),
+            after_start=None if worker is None else partial(_register, child.process),
+            worker=worker,
+            may_join=serves_script and self._is_inviting,
+            may_save=serves_script and worker is None and is_on("child-saves"),
+            may_upload=serves_script and is_on("child-uploads"),
+        )
 
     def invite(self) -> None:
         """Write the invitation, or remove it once the script trains by itself. Call before any process starts."""
@@ -115,59 +105,39 @@ class _Spawner:
             with tracker.paused() if tracker is not None else nullcontext():
                 atomic_files.write_bytes(invitation, content, durable=False)
 
-    def after_fork(self) -> None:
-        if (worker_start := _starting.worker) is not None:
-            _starting.worker = None  # the worker never returns from `start`, and may fork again
-            with self._guard:
-                set_up(worker_start)
+    def _set_up_forked(self, worker: WorkerStart) -> None:
+        with self._guard:
+            set_up(worker)
 
 
-@dataclass(frozen=True, slots=True)
-class _RunsOnUnpickling:
-    """Runs entry.py when it is unpickled. That needs only the standard library, so a worker without zrun starts too."""
-
-    search_path: list[str]
-    shadowing_dirs: list[str]
-    """The user's folders that have files named like standard modules."""
-    pickled_start: bytes | None
-    may_save: bool
-    may_join: bool
-    pickled_inheritance: bytes | None
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        arguments = (
-            self.search_path,
-            self.shadowing_dirs,
-            self.pickled_start,
-            self.may_save,
-            self.may_join,
-            self.pickled_inheritance,
-        )
-        return runpy.run_path, (_ENTRY, {"ARGUMENTS": arguments}, "__zrun_worker__")
+def _register(process: Any, error: BaseException | None) -> None:
+    if error is None and (stat := procfs.read_stat(process.pid)) is not None:
+        script_children.workers.append(Worker(stat.proc, joining.is_from_torch_spawn(process)))
 
 
 def install_preparation(patches: Patches, rank: RankContext) -> None:
-    """Add zrun's part to the data that the start methods spawn and forkserver pickle for a new process."""
+    """Have a process that spawn or forkserver starts run entry.py."""
+    prepare = patches.guard.wrap(partial(_prepare_entry, rank))
+    new_processes.subscribe_to_preparation(patches, "get_preparation_data", lambda set_ups: prepare(set_ups) or [])
 
-    def preparation_data(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        data = original(*args, **kwargs)
-        worker_start = _starting.worker
-        inheritance = None
-        if is_on("edited-files") and not rank.settings.observe:  # otherwise its layer must not be loaded
-            from zrun.restart.inputs import hooks as edit_hooks
 
-            inheritance = edit_hooks.describe_for_child()
-        is_followed = worker_start is not None or _starting.may_save or _starting.may_join or _starting.may_upload
-        if is_followed or inheritance is not None:
-            # multiprocessing ignores this key, but the new process has to unpickle its value.
-            data["zrun"] = _RunsOnUnpickling(
-                own_modules.OWN_PATH,
-                own_modules.shadowing_dirs,
-                None if worker_start is None else pickle.dumps(worker_start),
-                may_save=_starting.may_save,
-                may_join=is_followed,
-                pickled_inheritance=None if inheritance is None else pickle.dumps(inheritance),
-            )
-        return data
+def _prepare_entry(rank: RankContext, set_ups: Mapping[str, ProcessSetUp]) -> list[PickledCode]:
+    child = next((each for each in set_ups.values() if isinstance(each, _ChildSetUp)), _ChildSetUp())
+    inheritance = None
+    if is_on("edited-files") and not rank.settings.observe:  # otherwise its layer must not be loaded
+        from zrun.restart.inputs import hooks as edit_hooks
 
-    patches.around("get_preparation_data", preparation_data, optional=True)
+        inheritance = edit_hooks.describe_for_child()
+    is_followed = child.worker is not None or child.may_save or child.may_join or child.may_upload
+    if not is_followed and inheritance is None:
+        return []
+
+    arguments = (  # those of `_enter` in entry.py
+        own_modules.OWN_PATH,
+        own_modules.shadowing_dirs,
+        None if child.worker is None else pickle.dumps(child.worker),
+        child.may_save,
+        is_followed,
+        None if inheritance is None else pickle.dumps(inheritance),
+    )
+    return [PickledCode(_RUN_ENTRY, {"arguments": arguments})]
