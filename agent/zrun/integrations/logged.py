@@ -43,6 +43,7 @@ class LoggedValues:
         self._logs = Reports(self._deliver_log)
         self._losses = Reports(self._deliver_loss)
         """Like `_logs`, a queue that calls its function once the device has computed the values."""
+        self._recorder.loss_flushes.append(partial(self._losses.flush, wait=True))
         self._hides_bad_loss = hides_bad_loss
         self._has_step_losses = False
         """A step has returned a loss, so the logged values need no watching."""
@@ -109,6 +110,8 @@ class LoggedValues:
 
     def _deliver_loss(self, step: int, values: dict[str, Any]) -> None:
         self.bad_losses.add(values[LOSS])
+        for listener in self._recorder.loss_listeners:
+            listener(step, values[LOSS])
         # An active BadLosses raises an error for a bad loss, so the recorder need not announce it too.
         self._recorder.watch(step, values, announce=not self.bad_losses.active)
         if self._hides_bad_loss and not math.isfinite(values[LOSS]):

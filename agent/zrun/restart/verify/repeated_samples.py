@@ -5,13 +5,13 @@ and `loader_pass_by_step[step]` identifies its epoch: [2, 5000, 8] is the loader
 ranks. A stream has no indices, so RepeatedStream compares digests of its content instead.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 from zrun.core import env
 from zrun.core.run_dir import RunFolder
-from zrun.formats.batches.records import RankRecord
+from zrun.formats.batches.records import RankRecord, may_be_same_samples
 from zrun.restart.verify.repeated_stream import RepeatedStream
 from zrun.restart.verify.results import FoundRisk, Result, Risk, hint_for
 from zrun.watch.rank.context import RankContext
@@ -60,6 +60,18 @@ class RepeatedSamples:
         if step not in earlier or step not in batches.loader_pass_by_step:
             return False
         return earlier[step][1:] == batches.loader_pass_by_step[step][1:]  # all but the number of the pass
+
+    def has_other_position(self, steps: Iterable[int]) -> bool:
+        """Return whether one of these steps is known to have had other indices, or another position in a stream."""
+        earlier = self.earlier_batches
+        now = RankRecord([]) if self._rank.batch_record is None else self._rank.batch_record.read()
+        return any(
+            not self._has_same_layout(step, now)
+            or not may_be_same_samples(earlier.used_in(step), now.used_in(step))
+            or _position_in_stream(earlier, step) != _position_in_stream(now, step)
+            for step in steps
+            if step in earlier.steps and step in now.steps
+        )
 
     def report_difference(self, repeated_step: int) -> FoundRisk:
         """Return the risk for a step that has got other samples, and remember those that its epoch might now repeat."""

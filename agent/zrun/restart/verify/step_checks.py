@@ -17,6 +17,7 @@ from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.script_saves.history import SaveId
 from zrun.formats.step_records import Part, StepRecord
 from zrun.restart.verify import live_objects
+from zrun.restart.verify.high_losses import HighLosses
 from zrun.restart.verify.learning_rates import LearningRates
 from zrun.restart.verify.references import Reference
 from zrun.restart.verify.repeated_steps import DEVICE_TOLERANCE, HOST_TOLERANCE, STEPS, RepeatedSteps
@@ -45,6 +46,7 @@ class StepChecks:
         """Returns a context in which zrun's own file operations are not mistaken for the script's."""
         self.repeated_steps_check: RepeatedSteps | None = None
         self.rates: LearningRates | None = None
+        self.high_losses = HighLosses(rank, lambda: self.recorder)
         self._saved_step = -1
         """The step of the newest save or resume. The next update still sees its state."""
         self.to_record: dict[int, bool] = {}
@@ -65,6 +67,7 @@ class StepChecks:
         """Record the next steps, because the training's state has just been saved."""
         self._saved_step = self._training.step
         self._follow_rates()
+        self.high_losses.state_saved(self._saved_step)
         for step in range(self._training.step + 1, self._training.step + STEPS + 1):
             self.to_record[step] = after_checkpoint or self.to_record.get(step, False)
 
@@ -108,6 +111,7 @@ class StepChecks:
 
     def stop_comparing(self) -> None:
         self.repeated_steps_check = None
+        self.high_losses.stop_comparing()
         if self.rates is not None:
             self.rates.stop_comparing()
 

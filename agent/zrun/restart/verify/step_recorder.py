@@ -18,18 +18,19 @@ from zrun.formats.step_records import Part, StepRecord, StepWriter
 from zrun.watch.rank.context import RankContext
 
 _FILE_BYTES: Final = 1 << 17
-_RATES_FILE_BYTES: Final = 1 << 20
+_SERIES_FILE_BYTES: Final = 1 << 20
 
 
 class StepRecorder:
     """Records the measurements of each step, such as its loss, so that a restart can compare the steps that it repeats.
 
     The values are numbers or one-element tensors. Those of a device are written once they have reached the host. Each
-    rank has up to three kinds of file, of limited size:
+    rank has up to four kinds of file, of limited size:
 
         rank-0.CRC.saved    the steps after a checkpoint
         rank-0.CRC.recent   other steps, such as those after the frequent snapshots, which would displace the former
         rates-rank-0.CRC    the learning rates
+        losses-rank-0.CRC   the losses around each save
 
     CRC is a checksum of the settings that rightly change a step, such as the number of ranks. So an attempt with other
     settings finds nothing to compare. With a `storage` thread, the training does not wait for a run directory that has
@@ -77,7 +78,11 @@ class StepRecorder:
 
     def add_rates(self, line: Mapping[str, Any]) -> None:
         """Append a line to the record of `LearningRates`."""
-        self._append(f"rates-{self._name}", line, _RATES_FILE_BYTES)
+        self._append(f"rates-{self._name}", line, _SERIES_FILE_BYTES)
+
+    def add_losses(self, line: Mapping[str, Any]) -> None:
+        """Append a line to the record of `HighLosses`."""
+        self._append(f"losses-{self._name}", line, _SERIES_FILE_BYTES)
 
     def _append(self, name: str, line: Mapping[str, Any], limit: int) -> None:
         if self._run is None:
@@ -101,6 +106,9 @@ class StepRecorder:
 
     def read_rates(self, attempt: int) -> list[dict[str, Any]]:
         return self._read_lines(attempt, f"rates-{self._name}*")
+
+    def read_losses(self, attempt: int) -> list[dict[str, Any]]:
+        return self._read_lines(attempt, f"losses-{self._name}*")
 
     def _read_lines(self, attempt: int, pattern: str) -> list[dict[str, Any]]:
         if self._run is None:

@@ -77,6 +77,7 @@ class Verifier:
         """Writes the references. Its `open_save` is a save after which training has not continued yet."""
         self._checkpoint_check = CheckpointCheck(rank, self._weights)
         self._step_checks = StepChecks(rank, self._weights)
+        self.high_losses = self._step_checks.high_losses
 
         # The pending work.
         self._restored: RestoredState | None = None
@@ -95,6 +96,11 @@ class Verifier:
     @cached_property
     def recorder(self) -> StepRecorder:
         return self._step_checks.recorder
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether one of the next steps may still end this restart."""
+        return self.beginning_check.is_undecided or self.high_losses.is_undecided
 
     @property
     def repeated_steps_check(self) -> RepeatedSteps | None:
@@ -189,11 +195,15 @@ class Verifier:
             if not self._training.uses_session:  # a Session compares its steps itself
                 newest_first = range(self._rank.attempt - 1, 0, -1)
                 self._step_checks.compare_samples(step, newest_first)
+            elif not self.has_other_steps:
+                self.high_losses.expect(step)
 
     def framework_restored(self, save: SaveId) -> None:
         """After `record_restored_state`, compare a framework's next steps with those of the attempt that saved."""
         with self.guard, self._pause_file_tracking():
             self._step_checks.compare_after_own_state(save)
+            if not self.has_other_steps:
+                self.high_losses.expect(save.step)
 
     def check_restored(self, *, after_hooks: bool) -> None:
         """Compare the state, once, with the record that `record_restored_state` has made.
@@ -371,6 +381,8 @@ class Verifier:
                 self.beginning_check.expect_rates(resume.source, save.step, earlier_rates)
         if self._rank.count_risks() == risks_before:
             self._step_checks.compare_after_checkpoint(save, match.reference)
+            if match.comparison.equal and not match.comparison.different:
+                self.high_losses.expect(save.step)
         else:  # other losses and rates would only follow from the difference that has been reported
             self._step_checks.compare_samples(save.step, range(save.attempt, self._rank.attempt))
 

@@ -30,6 +30,7 @@ from zrun.state.data.loader import Loader
 from zrun.state.tensors import small_tensors
 from zrun.watch.rank.consensus import Consensus
 from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.training import training_of
 
 _SCAN_COST_PER_STEP: Final = 1
 """The work that scans between captures may take per step. A scan that costs 800 is thus repeated after 800 steps.
@@ -157,6 +158,7 @@ class Audit:
             self._risks.pop(0).report(self._context)
 
     def _state_captured(self, values: Mapping[str, Any], omitted: list[str]) -> None:
+        verifier_of(self._context).high_losses.state_saved(training_of(self._context).step)
         self._state_guard.call(self._scan, values, omitted)
         if self._variables is not None:
             self._variable_guard.call(self._variables.scan)

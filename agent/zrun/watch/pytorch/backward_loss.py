@@ -53,6 +53,7 @@ class BackwardLoss:
         self._guard = Guard("recording the loss", rank.warn)
         self._sums = LossSums(rank)
         self._reports = Reports(self._sums.deliver)
+        self._recorder.loss_flushes.append(partial(self._reports.flush, wait=True))
 
         self.scaling = LossScaling(self._is_recording)
         """Maps a loss that was multiplied by a loss scale, as by GradScaler, back to the unscaled one."""

@@ -71,6 +71,9 @@ class LossSums:
         return has_finite_losses and self.session is not None and self.session.has_finite_weights()
 
     def _record(self, step: int, name: str, value: float) -> None:
+        if name == BACKWARD_LOSS:
+            for listener in self._recorder.loss_listeners:
+                listener(step, value)
         if step == self._recorded_step:
             self._updates_in_step += 1
             name = f"{name}_{self._updates_in_step}"

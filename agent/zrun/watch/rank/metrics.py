@@ -10,7 +10,8 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from zrun.core.guard import Guard
@@ -73,6 +74,10 @@ class MetricRecorder:
         self._spool: tuple[int, object] | None = None
         """The descriptor of the metrics file, and that file's identity."""
         self._write_failed = False
+        self.loss_listeners: list[Callable[[int, float], object]] = []
+        """Called with the step and each loss that zrun has seen by itself, once the device has computed it."""
+        self.loss_flushes: list[Callable[[], object]] = []
+        """Each source of those losses adds a function that waits for the outstanding ones."""
 
         # The checks for a loss that is not finite. A method that passed them on would cost a call in every step.
         losses = LossWatch(rank)
@@ -80,6 +85,12 @@ class MetricRecorder:
         self.watch_update = losses.watch_update
         self.finite_loss = losses.finite_loss
         self.diverged_at = losses.diverged_at
+
+    def wait_for_losses(self) -> None:
+        """Wait until the `loss_listeners` have all losses so far."""
+        for flush in self.loss_flushes:
+            with suppress(RuntimeError):  # a sticky device error, which the script's next device call raises too
+                flush()
 
     def record(self, step: int, values: Mapping[str, Any]) -> None:
         """Write one report."""

@@ -17,6 +17,7 @@ CONSEQUENCES: Final = {
     "training-reset": "a restart would spoil the training",
     "optimizer-reset": "a restart would spoil the training",
     "module-lost": "a restart would spoil the training",
+    "loss-jumped": "a restart would spoil the training",
     "best-score-reset": "a restart would replace the best model",
     "training-state-lost": "a restart would spoil the training",
     "training-repeated": "a restart would repeat the training",

@@ -30,11 +30,15 @@ OPTIMIZER_RESET: Final = "optimizer-reset"
 """Always ends the job: zrun has filled in the resume option, and the script has loaded the weights alone."""
 MODULE_LOST: Final = "module-lost"
 """Always ends the job: a restart under Trainer or Lightning lacks a changing module or average in a variable."""
+LOSS_JUMPED: Final = "loss-jumped"
+"""Always ends the job: an automatic restart has the saved weights, but a far higher loss in its first steps."""
 BEST_SCORE_RESET: Final = "best-score-reset"
 """Always ends the job: a Session's restart has forgotten its best score, and is about to replace the best save."""
 STATE_LOST: Final = "training-state-lost"
 """Always ends the job: a resume that nobody has asked for would lose an object that was not passed to Session."""
-SPOILING_RESTART: Final = frozenset({TRAINING_RESET, OPTIMIZER_RESET, MODULE_LOST, BEST_SCORE_RESET, STATE_LOST})
+SPOILING_RESTART: Final = frozenset(
+    {TRAINING_RESET, OPTIMIZER_RESET, MODULE_LOST, LOSS_JUMPED, BEST_SCORE_RESET, STATE_LOST}
+)
 """The verdict gives these as the reason why the job has not recovered from the fault before them."""
 DAMAGING_RESTART: Final = frozenset({TRAINING_REPEATED, EDITED_TRAINING}) | SPOILING_RESTART
 """When zrun ends a restart for one of these, it puts back the files that the restart has replaced or deleted."""

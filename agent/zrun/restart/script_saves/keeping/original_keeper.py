@@ -136,7 +136,7 @@ class OriginalKeeper:
             # zrun may still end the restart in its first step.
             has_resumed = self._steps > 1 and (step > self._steps or self._tracker.resumption.has_resumed())
             has_gone_on = has_resumed or self._has_saved or self._steps > WARM_UP_STEPS
-            if has_gone_on and not verifier_of(self._rank).beginning_check.is_undecided:
+            if has_gone_on and not verifier_of(self._rank).is_undecided:
                 self._go_on()
             self._note_finished_writes()
 
