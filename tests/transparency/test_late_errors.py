@@ -74,8 +74,7 @@ def test_an_error_after_the_training_does_not_repeat_it(sides, case):
     assert read_results(zrun) == read_results(bare)
     (verdict,) = zrun.verdicts()
     assert verdict["incident"] == 1
-    # zrun does not know what the file of `save_model()` holds, so it cannot rule out a resume from it.
-    has_trial = "--full" in case.command or case.name == "trainer-without-state"
+    has_trial = "--full" in case.command
     assert ("a restart does not load them" if has_trial else "no save has the optimizer's") in verdict["reason"]
     assert has_trial or count_updates(zrun) == count_updates(bare)
     if case.name == "bug":

@@ -34,6 +34,11 @@ class Stopper:
         else:
             save("best.pt", error)
             self.best = error
+    def return_early(self, error):
+        if error >= self.best:
+            return
+        self.best = error
+        save("best.pt", error)
 """
 INFINITE = "best = float('inf')"
 USUAL = (INFINITE, "save('last.pt', error)\nif error < best:\n    best = error\n    save('best.pt', error)")
@@ -43,13 +48,30 @@ FORMS = {
     "flag": (INFINITE, "is_best = error < best\nbest = min(error, best)\ncheckpoint(error, is_best)"),
     "accuracy": ("best = 0", "score = 1 - error\nif score > best:\n    best = score\n    save('best.pt', error)"),
     "object": ("stopper = Stopper()", "stopper.check(error)"),
+    "none": ("best = None", "if best is None or error < best:\n    best = error\n    save('best.pt', error)"),
+    "none, rising": (
+        "best = None",
+        "score = 1 - error\nif best is None or not score <= best:\n    save('best.pt', error)\n    best = score",
+    ),
+    "early return": ("stopper = Stopper()", "stopper.return_early(error)"),
+    "early continue": (
+        "best = None",
+        "if best is not None and error >= best:\n    continue\nbest = error\nsave('best.pt', error)",
+    ),
 }
 UNKNOWN_DIRECTION = {
-    "none": ("best = None", "if best is None or error < best:\n    best = error\n    save('best.pt', error)"),
+    "none, with a flag": (
+        "best = None",
+        "is_best = best is None or error < best\nif is_best:\n    best = error\n    save('best.pt', error)",
+    ),
     "tensor": (INFINITE, "loss = torch.tensor(error)\nif loss < best:\n    best = loss\n    save('best.pt', error)"),
 }
 SOUND = {
     "only printed": (INFINITE, "if error < best:\n    best = error\nsave('last.pt', error)"),
+    "no save after a divergence": (
+        INFINITE,
+        "if error > best + 9:\n    continue\nbest = min(best, error)\nsave('last.pt', error)",
+    ),
     "a new file": (INFINITE, "if error < best:\n    best = error\n    save(f'best-{epoch}.pt', error)"),
     "a note": (INFINITE, "if error < best:\n    best = error\n    save('best.txt', error)"),
     "counter": ("count = 0", "count += 1\nif count < epoch + 9:\n    save('last.pt', error)"),

@@ -1,4 +1,4 @@
-"""Under Trainer or Lightning, a restart ends if it lacks a changing module in a variable. No tensor is read for that."""
+"""Under Trainer or Lightning, a restart ends if it lacks a changing module in a variable."""
 
 import importlib.util
 import json
@@ -63,6 +63,50 @@ SOUND = {
     "restored by the script": (f"{COPY}\nif done: ema.load_state_dict(model.state_dict())", FOLLOW),
     "changed only after the save": (COPY, f"if step > 10:\n    {FOLLOW}"),
 }
+PAIRS = "for slow, fast in zip(ema.parameters(), model.parameters()):"
+NAMED = "ema = {name: weight.detach().clone() for name, weight in model.named_parameters()}"
+EACH = "for name, fast in model.named_parameters():"
+HELPER = """
+class Average:
+    def register(self):
+        for name, weight in model.named_parameters():
+            self.shadow[name] = weight.data.clone()
+    def update(self):
+        for name, weight in model.named_parameters():
+            new = 0.9 * self.shadow[name] + weight.data
+            self.shadow[name] = new.clone()
+    def __init__(self):
+        self.shadow = {}
+ema = Average()
+ema.register()
+"""
+SOUND |= {
+    "copy through data": (COPY, f"{PAIRS} slow.data.copy_(fast + step)"),
+    "new copies by name": (NAMED, "for name in ema: ema[name] = model.state_dict()[name] + step"),
+    "weights of the previous step": (NAMED, f"{EACH}\n    moved = fast - ema[name]\n    ema[name] = fast + step"),
+    "new sum that begins again": (
+        TENSORS,
+        "global ema\nema = [total + 1 for total in ema]\nif step % 4 == 0: ema = [*model.state_dict().values()]",
+    ),
+    "engine updated through data": (ENGINE, f"{PAIRS} slow.data.mul_(0.9)"),
+}
+READ_AND_SOUND = {
+    "helper that begins again": (HELPER, "ema.update() if step % 4 else ema.register()"),
+    "pull towards a frozen copy": (COPY, f"{PAIRS} fast.data.lerp_(slow, 0.1)"),
+    "moved": (TENSORS, "global ema\nema = [weight.to('cpu', copy=True) for weight in ema]"),
+}
+READ_AND_LOST = {
+    "helper": (HELPER, "ema.update()"),
+    "data": (COPY, f"{PAIRS} slow.data.mul_(0.9).add_(fast.data, alpha=0.1 * step)"),
+    "data assigned": (COPY, f"{PAIRS} slow.data = 0.9 * slow.data + step * fast.data"),
+    "data with an operator": (COPY, f"{PAIRS} slow.data += step * fast"),
+    "new items": (NAMED, f"{EACH} ema[name] = 0.9 * ema[name] + step * fast"),
+    "new items by a variable": (NAMED, f"{EACH}\n    new = 0.9 * ema[name] + step * fast\n    ema[name] = new.clone()"),
+    "new list": (
+        TENSORS,
+        "global ema\nema = [slow.lerp(fast + 1, 0.1) for slow, fast in zip(ema, model.parameters())]",
+    ),
+}
 LOST = {
     "module": (COPY, FOLLOW),
     "initialized by a load": (f"{COPY}\nema.load_state_dict(model.state_dict())", FOLLOW),
@@ -84,21 +128,23 @@ def attempt(tmp_path, monkeypatch):
     monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
     (node := tmp_path / "node-0").mkdir()
 
-    def attempt(number, form, done=0, held="None", training="first", **settings):
+    def attempt(number, form, done=0, held="None", training="first", may_read=False, **settings):
         settings = settings_of(number, **{"requested_attempt": 1} | settings)
         rank = context.RankContext(0, 1, number, settings, event_writer=Mock())
         monkeypatch.setattr(context, "_here", [rank])
         ledger = Ledger(node, number, 0)
         tracker = SimpleNamespace(rank=rank, ledger=ledger, entries=ledger.read(), paused=nullcontext)
 
+        reading = nullcontext if may_read else NoOperations
+
         def train(model, callback, attribute):
             callback.attribute = attribute
             audit = FrameworkVariables(tracker, training, TrainState(model), lambda: {"callback": callback}, done)
-            with NoOperations():
+            with reading():
                 audit.begin()
             for step in range(done + 1, 15):
                 callback.step(step)
-                with NoOperations():
+                with reading():
                     audit.step_done(step, is_saved=step == 10)
 
         file = tmp_path / f"script{number}.py"
@@ -107,6 +153,7 @@ def attempt(tmp_path, monkeypatch):
         monkeypatch.setitem(sys.modules, module.__name__, module)
         vars(module).update(train=train, done=done)
         with torch.random.fork_rng():
+            torch.manual_seed(0)
             exec(compile(file.read_text(), file, "exec"), vars(module))
         return rank
 
@@ -125,6 +172,18 @@ def test_a_restart_that_loses_nothing_goes_on(attempt, kind):
     first = attempt(1, SOUND[kind])
     assert not attempt(2, SOUND[kind], done=10).count_risks()
     assert bool(stop_reason(first)) == (kind in {"restored by the script", "changed only after the save"})
+
+
+@pytest.mark.parametrize("kind", READ_AND_SOUND)
+def test_an_update_that_only_the_source_suggests_goes_on(attempt, kind):
+    assert not stop_reason(attempt(1, READ_AND_SOUND[kind], may_read=True))
+    assert not attempt(2, READ_AND_SOUND[kind], done=10, may_read=True).count_risks()
+
+
+def test_an_average_of_new_tensors_that_the_script_restores_goes_on(attempt):
+    form = (f"{NAMED}\nif done: ema = {{name: 2 * ema[name] for name in ema}}", READ_AND_LOST["new items"][1])
+    attempt(1, form, may_read=True)
+    assert not attempt(2, form, done=10, may_read=True).count_risks()
 
 
 def test_a_script_that_has_restored_it_gets_no_further_forecast(attempt):
@@ -175,6 +234,13 @@ def test_a_stored_record_ends_the_restart(attempt, tmp_path):
     training = json.loads(GOLDEN.read_text().splitlines()[0])["training"]
     with pytest.raises(ResumeRiskError, match="would lose ema"):
         attempt(2, ("ema = None", "pass"), done=10, training=training)
+
+
+@pytest.mark.parametrize("kind", READ_AND_LOST)
+def test_an_update_that_no_version_counts_ends_the_restart(attempt, kind):
+    assert "--set checkpoint.transient=ema" in stop_reason(attempt(1, READ_AND_LOST[kind], may_read=True))
+    with pytest.raises(ResumeRiskError, match=r"from step 10 would lose ema(\.shadow)?, which"):
+        attempt(2, READ_AND_LOST[kind], done=10, may_read=True)
 
 
 @pytest.mark.parametrize("kind", LOST)

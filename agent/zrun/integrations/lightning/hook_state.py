@@ -4,14 +4,20 @@ Their `on_save_checkpoint` hooks are never called for a snapshot, because they m
 saves their `state_dict()` and their attributes. This adds what ModelCheckpoint needs.
 """
 
+import inspect
+from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any, Final
 
+from torch import nn
 from torch.utils.data import DataLoader
 
 from zrun.integrations.lightning import moved_folder
 from zrun.state.attributes.attribute_state import AttributeState, LoadedAttributes
 from zrun.state.attributes.attributes import SELF, Attributes, by_class
+from zrun.state.audit.usage import functions_of, module_of
 from zrun.state.upgrade import upgrade_hook_state
+from zrun.watch.process.own_modules import is_user_module
 
 _CHECKPOINT_COUNTERS: Final = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """The attributes in which a ModelCheckpoint tracks its latest save. Its `state_dict()` omits them."""
@@ -28,12 +34,14 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
     The search leaves out the `known` objects, such as the optimizers, and the data. Other components save those.
     """
     collators = [getattr(loader, "collate_fn", None) for loader in loaders]
+    loaded = _find_loaded_variables([trainer.lightning_module, trainer.datamodule, *trainer.callbacks])
+    variables = {"variables": SimpleNamespace(**loaded)} if loaded else {}
 
     def owners() -> dict[str, Any]:
         """Return the objects to search, by names such as "EarlyStopping", "module.encoder" and "trainer"."""
         _module_itself, *submodules = trainer.lightning_module.named_modules(prefix="module")
         roots = trainer.lightning_module, trainer.datamodule, *trainer.callbacks, *collators
-        return by_class(roots) | dict(submodules) | {"trainer": trainer, "trainer.state": trainer.state}
+        return by_class(roots) | dict(submodules) | {"trainer": trainer, "trainer.state": trainer.state} | variables
 
     datasets = [getattr(loader, "dataset", None) for loader in loaders]
     # The search skips every DataLoader anyway. A reference to one in `known` would keep its persistent workers alive
@@ -46,6 +54,21 @@ def find_attributes(trainer: Any, loaders: list[Any], known: list[Any]) -> Attri
         known_paths=_LIGHTNINGS_OWN,
         knows_metrics=True,  # LoopState saves the states of torchmetrics
     )
+
+
+def _find_loaded_variables(owners: list[Any]) -> dict[str, Any]:
+    """Return the modules in globals and closures that the script's `on_load_checkpoint` hooks mention.
+
+    zrun does not call those hooks, so it saves these modules as it does attributes.
+    """
+    variables: dict[str, Any] = {}
+    for owner in owners:
+        for function in functions_of(getattr(type(owner), "on_load_checkpoint", None)):
+            if is_user_module(module_of(function)):
+                with suppress(ValueError):  # a variable of the closure has no value yet
+                    mentioned = inspect.getclosurevars(function)
+                    variables |= {**mentioned.globals, **mentioned.nonlocals}
+    return {name: value for name, value in variables.items() if issubclass(type(value), nn.Module)}
 
 
 class HookState:

@@ -23,8 +23,10 @@ from zrun.restart.script_saves import contents, hooks, room
 from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.restart.script_saves.recording.archives import Archives
 from zrun.restart.script_saves.tracker import Tracker
+from zrun.restart.verify import live_objects
 from zrun.watch.process.file_events import FileEvent, Operation, path_of_file, real_path
 from zrun.watch.rank.context import RankContext
+from zrun.watch.steps.framework import framework_steps_of
 from zrun.watch.steps.optimizers import optimizer_steps_of
 from zrun.watch.steps.training import training_of
 
@@ -185,7 +187,10 @@ def _report_save(tracker: Tracker, value: object, file: object, examine: _Examin
 
 def _find_state_parts(tracker: Tracker, value: object, examine: _Examine) -> Holds | None:
     """Return whether the value has weights, an optimizer's state or both, or None if zrun knows no optimizer."""
-    trained = contents.describe_trained(optimizer_steps_of(tracker.rank).once_per_step_optimizers())
+    optimizers = optimizer_steps_of(tracker.rank).once_per_step_optimizers()
+    if not optimizers and framework_steps_of(tracker.rank).has_begun and not training_of(tracker.rank).uses_framework:
+        optimizers = live_objects.optimizers()  # a framework has left its loop, whose steps it has counted itself
+    trained = contents.describe_trained(optimizers)
     return None if trained is None else examine(value, trained)
 
 

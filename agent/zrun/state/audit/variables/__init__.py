@@ -6,7 +6,7 @@ Each *scan* walks from the variables of the functions that run the loop, and lea
     scopes.py       reads the variables of the running frames
     walk.py         lists the modules, sets of tensors and numbers that they hold
     tensors.py      finds those modules and sets that change, such as an average of the weights
-    frameworks.py   does so under Trainer and Lightning, by version counters alone
+    frameworks.py   does so under Trainer and Lightning, mostly by version counters
     counters.py     finds the integers that count, and compares them after a resume
     numbers.py      does the same for other numbers, such as a best score
     best_scores.py  keeps a restart that has lost such a score from replacing the best save
@@ -17,6 +17,6 @@ Each *scan* walks from the variables of the functions that run the loop, and lea
 Values alone cannot show that a count will be reset at step 100, that new tensors were computed from the old ones,
 or that a sum is only printed. The source is read for these questions.
 
-A scan changes no variable, keeps no reference to the script's objects, starts no collective, and never waits for a
-device.
+A scan changes no variable, keeps no reference to the script's objects, and starts no collective. That of a
+Session never waits for a device.
 """

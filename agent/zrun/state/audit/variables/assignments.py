@@ -9,7 +9,7 @@ from enum import Enum, auto
 from functools import cache, cached_property
 from typing import Final, NamedTuple
 
-from zrun.state.audit.variables.uses import ORDERINGS, FileUses, local_names
+from zrun.state.audit.variables.uses import ORDERINGS, FileUses, exits_early, local_names
 
 
 class Form(Enum):
@@ -54,6 +54,8 @@ class Assignment(NamedTuple):
     """It is under a condition such as `if accuracy > best` or `if center is None`."""
     is_in_place: bool
     """It writes into the value, as `center.lerp_(mean, 0.1)` does, and the name keeps its object."""
+    is_through_data: bool
+    """It does so through `.data`, which torch does not count as a write."""
 
     def always_precedes(self, other: "Assignment") -> bool:
         is_same_function = (self.file, self.function) == (other.file, other.function)
@@ -67,6 +69,8 @@ class FileAssignments(ast.NodeVisitor):
         self.variables: dict[str, list[Assignment]] = defaultdict(list)
         self.members: dict[str, list[Assignment]] = defaultdict(list)
         """Attributes and items by their last name, which is `step` for both `state.step` and `state["step"]`."""
+        self.calls: dict[str, list[Assignment]] = defaultdict(list)
+        """By its last name, the places at which a function is called."""
         self.divisors: set[str] = set()
         """The attributes by which another attribute is divided, as in `self.total / self.count`."""
         self.locals_lines: set[int] = set()
@@ -80,7 +84,7 @@ class FileAssignments(ast.NodeVisitor):
         self._loops: tuple[range, ...] = ()
         self._branch_end = sys.maxsize
         self._tested: set[str] = set()
-        """What the conditions around the current line compare."""
+        """What the conditions around the current line compare, and those of the early exits before it."""
         self._tested_by_flag: dict[str, set[str]] = {}
         """The same for a line such as `is_best = accuracy > best`."""
 
@@ -102,13 +106,13 @@ class FileAssignments(ast.NodeVisitor):
         self._class = outer_class
 
     def visit_FunctionDef(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) -> None:
-        outer = (self._function, self._shared, self._locals, self._loops)
+        outer = (self._function, self._shared, self._locals, self._loops, self._tested)
         self._function = node.name
         self._shared = set()
         self._locals = local_names(node)
         self._loops = ()
         self.generic_visit(node)
-        self._function, self._shared, self._locals, self._loops = outer
+        self._function, self._shared, self._locals, self._loops, self._tested = outer
 
     def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> None:
         self.visit_FunctionDef(node)
@@ -123,8 +127,10 @@ class FileAssignments(ast.NodeVisitor):
         self._loops += (range(node.lineno, (node.end_lineno or node.lineno) + 1),)
         if isinstance(node, ast.For):
             self._add(node.target, Form.LOOP_TARGET)
+        outer_tested = self._tested
         self.generic_visit(node)
         self._loops = self._loops[:-1]
+        self._tested = outer_tested
 
     def visit_While(self, node: ast.While) -> None:
         self.visit_For(node)
@@ -133,13 +139,14 @@ class FileAssignments(ast.NodeVisitor):
         self.visit(node.test)
         outer_end = self._branch_end
         outer_tested = self._tested
-        self._tested = outer_tested | self._tested_in(node.test)
+        tested = outer_tested | self._tested_in(node.test)
         for branch in (node.body, node.orelse):
+            self._tested = tested
             for statement in branch:
                 self._branch_end = branch[-1].end_lineno or outer_end
                 self.visit(statement)
         self._branch_end = outer_end
-        self._tested = outer_tested
+        self._tested = tested if exits_early(node) else outer_tested
 
     def _tested_in(self, condition: ast.expr) -> set[str]:
         tested: set[str] = set()
@@ -167,6 +174,8 @@ class FileAssignments(ast.NodeVisitor):
 
     def visit_AugAssign(self, node: ast.AugAssign) -> None:
         self._add(node.target, Form.INCREMENT if isinstance(node.op, ast.Add) else Form.UPDATE)
+        if _is_through_data(node.target):
+            self._add_write(node.target, Form.UPDATE)
         self.generic_visit(node)
 
     def visit_BinOp(self, node: ast.BinOp) -> None:
@@ -175,6 +184,7 @@ class FileAssignments(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_Call(self, node: ast.Call) -> None:
+        self.calls[_last_name(node.func)].append(self._describe(node, Form.OTHER))
         if _is_call_of_locals(node):
             self.locals_lines.add(node.lineno)
         match node.func:
@@ -184,7 +194,7 @@ class FileAssignments(ast.NodeVisitor):
             case ast.Attribute(value=receiver, attr=method) if _is_in_place(method):
                 tensor = _written_tensor(receiver)
                 is_update = method not in _OVERWRITING_METHODS or any(_reads(value, tensor) for value in node.args)
-                self._add(tensor, Form.UPDATE if is_update else _form_of_write(receiver), is_in_place=True)
+                self._add_write(receiver, Form.UPDATE if is_update else _form_of_write(receiver))
                 if _last_name(receiver) == "init" and node.args:  # torch.nn.init
                     self._add(node.args[0], Form.OTHER, is_in_place=True)
         self.generic_visit(node)
@@ -196,8 +206,8 @@ class FileAssignments(ast.NodeVisitor):
             self.generic_visit(node)
 
     def _add_value(self, target: ast.expr, value: ast.expr) -> None:
-        if (tensor := _written_tensor(target)) is not target:
-            self._add(tensor, _form_of_assignment(target, value), is_in_place=True)
+        if _written_tensor(target) is not target:
+            self._add_write(target, _form_of_assignment(target, value))
 
         if isinstance(target, (ast.Tuple, ast.List)):
             values = value.elts if isinstance(value, ast.Tuple) else [value] * len(target.elts)
@@ -214,8 +224,11 @@ class FileAssignments(ast.NodeVisitor):
         else:
             self._add(target, Form.UPDATE)
 
-    def _add(self, target: ast.expr, form: Form, *, is_in_place: bool = False) -> None:
-        assignment = Assignment(
+    def _add_write(self, target: ast.expr, form: Form) -> None:
+        self._add(_written_tensor(target), form, is_in_place=True, is_through_data=_is_through_data(target))
+
+    def _describe(self, target: ast.expr, form: Form) -> Assignment:
+        return Assignment(
             form,
             self._file,
             self._function,
@@ -225,8 +238,12 @@ class FileAssignments(ast.NodeVisitor):
             line=target.lineno,
             branch_end=self._branch_end,
             tests_old_value=_last_name(target) in self._tested,
-            is_in_place=is_in_place,
+            is_in_place=False,
+            is_through_data=False,
         )
+
+    def _add(self, target: ast.expr, form: Form, *, is_in_place: bool = False, is_through_data: bool = False) -> None:
+        assignment = self._describe(target, form)._replace(is_in_place=is_in_place, is_through_data=is_through_data)
         match target:
             case ast.Tuple(elts=targets) | ast.List(elts=targets):
                 for inner in targets:
@@ -274,6 +291,15 @@ def _written_tensor(target: ast.expr) -> ast.expr:
         case ast.Call(func=ast.Attribute(value=tensor, attr=method)) if _is_in_place(method):
             return _written_tensor(tensor)
     return target
+
+
+def _is_through_data(target: ast.expr) -> bool:
+    match target:
+        case ast.Attribute(attr="data"):
+            return True
+        case ast.Subscript(value=tensor) | ast.Call(func=ast.Attribute(value=tensor)):
+            return _is_through_data(tensor)
+    return False
 
 
 def _form_of_assignment(target: ast.expr, value: ast.expr) -> Form:

@@ -58,7 +58,10 @@ class BestScores:
         scores = [entry.value]
         if entry in walk.numbers and str(entry.value) == initial:  # the script saves before it assigns
             scores = [other.value for other in walk.numbers if symbol_of(other) in rivals]
-        if scores and all(_is_as_good(score, saved, initial) for score in scores):
+        is_higher_better = _is_rising(initial, saved)
+        if is_higher_better is None:
+            is_higher_better = uses.is_higher_better(walk.assignments_in_training(entry))
+        if scores and is_higher_better is not None and _are_as_good(scores, saved, is_higher_better=is_higher_better):
             del self._reset[key_of(entry)]
             return
 
@@ -70,10 +73,16 @@ class BestScores:
         end_job(self._context, BEST_SCORE_RESET, what, hint)
 
 
-def _is_as_good(score: object, saved: str, initial: str) -> bool:
-    """Whether `score` is at least as far from the initial value as the saved one. False if any of them is no number."""
+def _is_rising(initial: str, saved: str) -> bool | None:
+    """Whether the score has risen. None if it has begun as no number."""
     with suppress(ValueError):
-        if isinstance(score, Real):
-            is_higher_better = float(saved) > float(initial)
-            return float(score) >= float(saved) if is_higher_better else float(score) <= float(saved)
+        return float(saved) > float(initial)
+    return None
+
+
+def _are_as_good(scores: list[object], saved: str, *, is_higher_better: bool) -> bool:
+    """False if any of them is no number."""
+    sign = 1 if is_higher_better else -1
+    with suppress(ValueError):
+        return all(isinstance(score, Real) and sign * float(score) >= sign * float(saved) for score in scores)
     return False

@@ -73,6 +73,25 @@ class Uses:
         opponents = {other for file, symbol in pairs for other in file.opponents.get(symbol, ())}
         return opponents & {other for file, symbol in pairs for other in file.copied_from.get(symbol, ())}
 
+    def is_higher_better(self, replacements: list[Assignment]) -> bool | None:
+        """Whether the script replaces this score where it is the lower side of a comparison. None if unclear."""
+        rivals = self.find_rivals()
+        answers = set()
+        for replacement in replacements:
+            for lines, lower, higher in source_of(replacement.file).uses.orderings:
+                if replacement.line in lines and (lower | higher) & rivals and (lower ^ higher) & self._symbols:
+                    answers.add(bool(lower & self._symbols))
+        return answers.pop() if len(answers) == 1 else None
+
+    def is_computed_from_itself(self) -> bool:
+        """Whether arithmetic on this value is stored in it again, also by way of another variable."""
+        return any(
+            not self._symbols.isdisjoint(file.computed_from.get(result, ()))
+            for file in self._files
+            for symbol in self._symbols
+            for result in (symbol, *file.copied_from.get(symbol, ()))
+        )
+
     def decides_running_line(self) -> bool:
         """Whether one of the running functions is under a condition that depends on this value."""
         reached = self.follow()

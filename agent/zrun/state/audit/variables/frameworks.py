@@ -1,10 +1,10 @@
 """Ends a restart under Trainer or Lightning that lacks a changing module or average in one of the script's variables.
 
 zrun saves the attributes of the trainer and its callbacks, but no variable. The script has not asked for an audit, and
-may hold an inference engine, whose tensors kill the rank if they are read while it sleeps. So no tensor is read here:
+may hold an inference engine, whose tensors kill the rank if they are read while it sleeps. So hardly any is read here:
 
-- A module has changed if its *version* has: the sum of its tensors' counts of writes in place. A write through `.data`
-  does not count, and goes unnoticed.
+- A module has changed if its *version* has: the sum of its tensors' counts of writes in place. These miss an update
+  through `.data`, and one that makes new tensors. Only if the source shows such an update, a checksum is added.
 - It is a plain copy, as for an evaluation, if the source only overwrites it.
 - The script has restored it by itself if a resume begins with another version than the training did.
 
@@ -23,7 +23,7 @@ from zrun.core.strings.formatting import format_list
 from zrun.restart.script_saves.tracker import Tracker
 from zrun.restart.verify.results import FoundRisk, Risk, describe_resume_command, end_job
 from zrun.state.audit.exemptions import Exemptions
-from zrun.state.audit.variables.assignments import FROM_OLD_VALUE, source_of
+from zrun.state.audit.variables.assignments import FROM_OLD_VALUE, Assignment, source_of
 from zrun.state.audit.variables.carried import Uses
 from zrun.state.audit.variables.copies import steps_until_scan
 from zrun.state.audit.variables.scopes import Scopes
@@ -101,11 +101,14 @@ class FrameworkVariables:
         changed = dict(self._changed)
         previous = self._latest
         self._latest = {}
-        for entry, tensors in find_unsaved_models(walk):
+        for entry, tensors, read_checksum in find_unsaved_models(walk):
             key = key_of(entry)
             version = sum(map(version_of, tensors))
+            is_recomputed = _is_recomputed(walk, entry)
+            if is_recomputed or _is_updated_through_data(walk, entry):
+                version += read_checksum()
             self._latest[key] = (weakref.ref(tensors[0]), version)
-            if key in previous and previous[key][0]() is tensors[0]:
+            if key in previous and (is_recomputed or previous[key][0]() is tensors[0]):
                 _, previous_version = previous.pop(key)
                 if version != previous_version and key not in changed and not _is_overwritten(walk, entry):
                     changed[key] = step
@@ -152,14 +155,46 @@ class FrameworkVariables:
         FoundRisk(Risk.VARIABLE_NOT_SAVED, what, remedy).report(self._rank)
 
 
-def _is_overwritten(walk: VariableWalk, entry: Found) -> bool:
-    """Whether the source makes a plain copy of it, as with `load_state_dict` or `copy_`, also under another name."""
+def _list_writes(walk: VariableWalk, entry: Found) -> list[Assignment]:
+    """Return the training's writes to it, also under another name."""
     writes = walk.writes_in_training(entry)
     sources = [source_of(file) for file in walk.files_of(entry.holder.value if entry.holder else None)]
     for symbol in Uses(walk, entry).follow():
         named = [write for source in sources for write in source.variables.get(symbol.path, ())]
         writes += [write for write in named if symbol.scope in {"", write.function} and walk.may_repeat(write)]
+    return list(dict.fromkeys(writes))
 
-    are_updates = {write.form in FROM_OLD_VALUE for write in writes if write.is_in_place}
-    # A module that is also updated is an average with a warm-up. Other tensors are then a sum that begins again.
-    return are_updates == {False} if isinstance(entry.value, nn.Module) else False in are_updates
+
+def _is_updated_through_data(walk: VariableWalk, entry: Found) -> bool:
+    return any(write.is_through_data and write.form in FROM_OLD_VALUE for write in _list_writes(walk, entry))
+
+
+def _is_recomputed(walk: VariableWalk, entry: Found) -> bool:
+    """Whether the training computes new tensors for it from the old ones, and never has it begin again."""
+    assignments = [write for write in walk.assignments_in_training(entry) if write.function != "load_state_dict"]
+    updates = [write for write in assignments if write.form in FROM_OLD_VALUE]
+    if isinstance(entry.value, nn.Module) or any(not write.tests_old_value for write in {*assignments} - {*updates}):
+        return False
+    return bool(updates) or Uses(walk, entry).is_computed_from_itself()
+
+
+def _is_overwritten(walk: VariableWalk, entry: Found) -> bool:
+    """Whether the source makes a plain copy of it, as with `load_state_dict` or `copy_`."""
+    writes = [write for write in _list_writes(walk, entry) if write.is_in_place]
+    overwrites = [write for write in writes if write.form not in FROM_OLD_VALUE]
+    is_updated = len(overwrites) < len(writes)
+    if isinstance(entry.value, nn.Module):
+        return bool(overwrites) and not is_updated  # with both, it is an average with a warm-up
+
+    # Other tensors with both are a sum that begins again. One write may only store what was computed from them.
+    stores_result = not is_updated and _is_recomputed(walk, entry)
+    if is_updated or stores_result:
+        overwrites = [write for write in overwrites if not _is_only_set_up(walk, write)]
+    return len(overwrites) > stores_result
+
+
+def _is_only_set_up(walk: VariableWalk, write: Assignment) -> bool:
+    """Whether the script calls the write's function, but only before the training."""
+    files = {write.file, *walk.files_of(None)}
+    calls = [call for file in files for call in source_of(file).calls.get(write.function, ())]
+    return bool(calls) and not any(map(walk.may_repeat, calls))

@@ -10,7 +10,7 @@ device arrives later. Of a tensor that foreign_modules.py forbids to read, only 
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -106,15 +106,18 @@ class UnsavedTensors:
             self._on_change(values["path"], values["hint"])
 
 
-def find_unsaved_models(walk: VariableWalk) -> Iterator[tuple[Found, list[torch.Tensor]]]:
-    """Yield the unsaved modules and sets of tensors like the weights, except an engine's. This reads no tensor."""
+def find_unsaved_models(walk: VariableWalk) -> Iterator[tuple[Found, list[torch.Tensor], Callable[[], int]]]:
+    """Yield the unsaved modules and sets of tensors like the weights, except an engine's.
+
+    This reads no tensor. Each comes with a function that does, and waits for a checksum of some values.
+    """
     weights = _Weights(walk)
     for entry in _sort_holders(walk):
         with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
             tensors = weights.without_foreign(weights.take_unsaved(entry))
             is_model = bool(tensors) and weights.is_model(entry, tensors)
         if is_model:
-            yield entry, tensors
+            yield entry, tensors, partial(weights.read_checksum, tensors)
 
 
 def _sort_holders(walk: VariableWalk) -> list[Found]:
@@ -224,6 +227,10 @@ class _Weights:
         chosen = {id(tensor): tensor for tensor in [*by_shape.values()][-_SAMPLED_TENSORS:] + spread}
         parts = list(filter(can_sample, map(local_part, chosen.values())))
         return [part for part in parts if part.device == parts[0].device]
+
+    def read_checksum(self, tensors: list[torch.Tensor]) -> int:
+        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+            return int(self.checksum(self.choose_parts(tensors)))
 
     def checksum(self, parts: list[torch.Tensor]) -> torch.Tensor:
         """Return a scalar that changes when the `parts` do. It may be on their device."""

@@ -32,12 +32,47 @@ class FileUses(ast.NodeVisitor):
         self.copied_from: dict[Symbol, set[Symbol]] = defaultdict(set)
         """What is assigned to each without any arithmetic, as in `best = accuracy` or `best = max(best, accuracy)`."""
         self.conditions: list[tuple[range, set[Symbol]]] = []
-        """For each `if`, its lines, and what it tests."""
+        """For each `if`, its lines, and what it tests. Likewise for the lines that an early exit skips."""
+        self.orderings: list[tuple[range, set[Symbol], set[Symbol]]] = []
+        """For each comparison in an `if`: some lines, what is the lower side there, and what the higher."""
+        self.computed_from: dict[Symbol, set[Symbol]] = defaultdict(set)
+        """What is assigned to each with arithmetic."""
         self._class = ""
         self._result = Symbol("", "")
         self._scope_by_name: dict[str, str] = {}
         self._param_groups: set[Symbol] = set()
         self.visit(tree)
+
+    def generic_visit(self, node: ast.AST) -> None:
+        for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
+            if isinstance(block, list):
+                self._add_early_exits(block)
+        super().generic_visit(node)
+
+    def _add_early_exits(self, block: list[ast.stmt]) -> None:
+        """The lines after `if error >= best: return` are its `else`, for each tested variable that they replace."""
+        for index, statement in enumerate(block[:-1]):
+            if not isinstance(statement, ast.If) or not exits_early(statement):
+                continue
+            rest = block[index + 1 :]
+            replaced: set[Symbol] = set()
+            for assignment in (later for later in rest if isinstance(later, ast.Assign)):
+                targets = set[Symbol]().union(*map(self._symbols_in, assignment.targets))
+                replaced |= targets - self._symbols_in(assignment.value)
+            self.conditions.append((_lines_of(rest), replaced & self._symbols_in(statement.test)))
+            self._add_orderings(statement.test, rest, holds=False)
+
+    def _add_orderings(self, test: ast.expr, block: list[ast.stmt], *, holds: bool) -> None:
+        """Note which side of each comparison is the lower in a block that runs if the test `holds`, or if it fails."""
+        match test:
+            case ast.BoolOp(values=parts):
+                for part in parts:
+                    self._add_orderings(part, block, holds=holds)
+            case ast.UnaryOp(op=ast.Not(), operand=operand):
+                self._add_orderings(operand, block, holds=not holds)
+            case ast.Compare(left=left, ops=[operator], comparators=[right]) if isinstance(operator, ORDERINGS):
+                lower, higher = (left, right) if isinstance(operator, (ast.Lt, ast.LtE)) == holds else (right, left)
+                self.orderings.append((_lines_of(block), self._symbols_in(lower), self._symbols_in(higher)))
 
     def visit_ClassDef(self, node: ast.ClassDef) -> None:
         outer_class = self._class
@@ -71,8 +106,10 @@ class FileUses(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_If(self, node: ast.If) -> None:
-        last_line = node.end_lineno or node.lineno
-        self.conditions.append((range(node.lineno, last_line + 1), self._symbols_in(node.test)))
+        self.conditions.append((_lines_of([node]), self._symbols_in(node.test)))
+        self._add_orderings(node.test, node.body, holds=True)
+        if node.orelse:
+            self._add_orderings(node.test, node.orelse, holds=False)
         self.generic_visit(node)
 
     def visit_Assign(self, node: ast.Assign) -> None:
@@ -120,8 +157,9 @@ class FileUses(ast.NodeVisitor):
                 self._flow(value, TRAINING)
             case _ if symbol := self._symbol(target):
                 self._flow(value, symbol)
-                if not any(isinstance(part, ast.BinOp) for part in ast.walk(value)):
-                    self.copied_from[symbol] |= self._symbols_in(value)
+                has_arithmetic = any(isinstance(part, ast.BinOp) for part in ast.walk(value))
+                origins = self.computed_from if has_arithmetic else self.copied_from
+                origins[symbol] |= self._symbols_in(value)
             case ast.Subscript(value=container, slice=index):
                 self._assign(container, value)
                 self._assign(container, index)
@@ -144,6 +182,14 @@ class FileUses(ast.NodeVisitor):
             case ast.Subscript(value=value, slice=ast.Constant(value=str(key))) if holder := self._symbol(value):
                 return Symbol(holder.scope, f"{holder.path}[{key}]")
         return None
+
+
+def exits_early(node: ast.If) -> bool:
+    return isinstance(node.body[-1], (ast.Return, ast.Continue))
+
+
+def _lines_of(block: list[ast.stmt]) -> range:
+    return range(block[0].lineno, (block[-1].end_lineno or block[-1].lineno) + 1)
 
 
 def _has_param_groups(node: ast.expr) -> bool:
