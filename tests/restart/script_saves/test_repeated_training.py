@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from zrun.restart.script_saves import hooks
 from zrun.restart.verify import results
 from zrun.watch.errors import report
 from zrun.watch.script_hooks import script_hooks_of
+from zrun.watch.steps.framework import framework_steps_of
 
 __all__ = ["install", "start"]
 
@@ -81,6 +83,20 @@ def undo():
 def test_a_script_that_has_only_exported_weights_is_not_started_again(begin):
     begin(1).train(2).save().train(3).save()
     with pytest.raises(ResumeRiskError, match="no save has the optimizer's state"):
+        prepare(begin(2, late_error=[1, 5]))
+
+
+@pytest.mark.parametrize("has_optimizer", [False, True])
+def test_the_same_holds_for_a_save_after_a_frameworks_loop(begin, has_optimizer):
+    attempt = begin(1)
+    attempt.optimizers = [torch.optim.Adam(attempt.model.parameters())]
+    steps = framework_steps_of(attempt.rank)
+    steps.on_train_begin(0, 5)
+    attempt.train(5)
+    steps.on_step_end(5)
+    steps.on_train_end()
+    attempt.save_all() if has_optimizer else attempt.save()
+    with nullcontext() if has_optimizer else pytest.raises(ResumeRiskError, match="no save has the optimizer's state"):
         prepare(begin(2, late_error=[1, 5]))
 
 

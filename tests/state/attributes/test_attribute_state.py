@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 from tests.support.state.attributes import Callback, follow, restore
-from tests.support.state.engine import risks
+from tests.support.state.engine import risks, stored
 from torch import nn
 
 from zrun.core.errors import CheckpointError
@@ -215,6 +215,28 @@ def test_the_records_of_the_previous_release_are_restored(risks):
     hooks.restore(final=True)
     assert (module[0].p, module[0].seen, callback.wait, callback.mean) == (0.25, [1, 2], 3, {"w": 1})
     assert (callback.opened, [what.split()[0] for _, what in risks]) == (False, ["Stateful.file"])
+
+
+def test_a_module_that_on_load_checkpoint_mentions_is_restored_in_place(risks):
+    def start():
+        average = nn.Linear(2, 2)
+
+        class Loading(Callback):
+            def on_load_checkpoint(self, checkpoint):
+                average.load_state_dict(checkpoint["average"])
+
+        module = nn.Sequential()
+        trainer = SimpleNamespace(lightning_module=module, datamodule=None, callbacks=[Loading()], state=Callback())
+        held = HookState(trainer, [], [module]).attribute_state
+        held.epoch_began()
+        return average, held
+
+    (first, saved), (second, held) = start(), start()
+    first.weight.data.add_(1)
+    held.load_state_dict(stored(saved.state_dict()))
+    held.apply(final=True)
+    assert torch.equal(first.weight, second.weight)
+    assert not risks
 
 
 def test_buffered_batches_that_a_trainers_checkpoint_lacks_are_named():
