@@ -158,7 +158,7 @@ TAKE_OVER = _row(
     "Finding the launcher",
     "have one more entry in `LD_PRELOAD`, in `PYTHONPATH`, or in both",
     rules.added_entry("variable LD_PRELOAD", r".*/zrun-keep-path-[^/]+\.so"),
-    rules.added_entry("variable PYTHONPATH", r".*/zrun/core/command/site"),
+    rules.added_entry("variable PYTHONPATH", r".*/zrun/entry/site"),
     always=True,
 )
 SITE_MODULE = _row(

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.conftest import make_job
 from tests.support.hub import serve_hub
 
-from zrun.core.command import injection
+from zrun.core.interpreters import ENTRY
 from zrun.core.own_files import find_own_paths, is_own_below
 
 __all__ = ["make_job"]
@@ -66,7 +66,7 @@ def hub(tmp_path):
 
 def run_after_command(hub, project, code):
     """Run Python as a command's background process does, whose command has ended meanwhile."""
-    site = str(Path(injection.__file__).with_name("site"))
+    site = str(ENTRY / "site")
     path = os.pathsep.join(filter(None, (site, os.environ.get("PYTHONPATH"))))
     variables = os.environ | hub.variables | {"PYTHONPATH": path, "ZRUN_COMMAND_DIR": str(project / "gone")}
     command = [sys.executable, "-c", f"import huggingface_hub as hub; REPO = 'someone/tiny'\n{code}"]

@@ -12,9 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-COPY_SITE: Final = Path(__file__).absolute().parent / "command" / "copy_site"
+ENTRY: Final = Path(__file__).absolute().parents[1] / "entry"
+"""The folder of the start-up files. Its `__init__.py` lists them."""
+COPY_SITE: Final = ENTRY / "copy-site"
 """The PYTHONPATH entry of a job that runs in a copy of its project."""
-RANK_PATH: Final = Path(__file__).absolute().with_name("rank-path")
+RANK_PATH: Final = ENTRY / "rank-path"
 """With this folder on its path, any interpreter can import zrun."""
 _RECEIPTS: Final = ("pipx_metadata.json", "uv-receipt.toml")
 """What pipx and `uv tool` write at the top of an environment that they manage."""

@@ -28,7 +28,6 @@ def reads_at_import(node):
 
 
 def test_no_module_of_a_rank_reads_at_its_import_what_an_activation_changes():
-    # A sitecustomize.py runs at the start of its interpreter, and is never preloaded.
-    paths = [path for package in RANK_PACKAGES for path in package.rglob("*.py") if path.stem != "sitecustomize"]
+    paths = [path for package in RANK_PACKAGES for path in package.rglob("*.py")]
     assert paths
     assert [(path, read) for path in paths for read in reads_at_import(ast.parse(path.read_bytes()))] == []

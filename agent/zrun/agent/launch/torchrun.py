@@ -31,7 +31,18 @@ from zrun.core.run_dir import RunFolder
 from zrun.spec.job import JobSpec
 from zrun.wire.order import LaunchPlan
 
-RANK_PACKAGES: Final = ("core", "formats", "watch", "restart", "state", "capture", "worker", "integrations", "convert")
+RANK_PACKAGES: Final = (
+    "core",
+    "formats",
+    "watch",
+    "restart",
+    "state",
+    "capture",
+    "worker",
+    "integrations",
+    "convert",
+    "entry",
+)
 """The packages of zrun whose code runs inside a rank."""
 SHM: Final = vitals.SHM
 GPUS: Final = VISIBLE_DEVICES

@@ -14,6 +14,7 @@ import torch
 
 from zrun.core import env
 from zrun.core.diagnosis import user_code
+from zrun.core.interpreters import ENTRY
 from zrun.core.strings.redact import Redactor
 from zrun.restart.resume import (
     settings,
@@ -21,8 +22,8 @@ from zrun.restart.resume import (
 from zrun.restart.resume.call_matching import Call
 from zrun.watch.rank.context import current_rank
 
-_ZRUN_FOLDERS: Final = (Path(__file__).parents[2], Path(user_code.__file__).parents[1])
-"""agent/zrun and runner/zrun/core, whose frames are not the user's."""
+_ZRUN_FOLDERS: Final = (Path(__file__).parents[2], Path(user_code.__file__).parents[1], ENTRY)
+"""agent/zrun, and `core` and `entry` in runner/zrun, whose frames are not the user's."""
 _USER_CODE: Final = user_code.UserCode(ours=tuple(map(user_code.folder, _ZRUN_FOLDERS)))
 
 

@@ -1,4 +1,4 @@
-"""Gets site/sitecustomize.py into the Python processes below a command, without writing to any environment's files.
+"""Gets entry/site/sitecustomize.py into the Python processes below a command, without writing to any environment.
 
 Python finds it through PYTHONPATH, but shell scripts often assign to that. So a tiny preloaded library adds the entry
 inside each interpreter, and the script sees only the user's own value. Without a C compiler, or if the user has
@@ -7,7 +7,7 @@ turned the library off, PYTHONPATH itself is set.
 LD_PRELOAD and PYTHONPATH outlive the command, and sbatch and srun carry them to other nodes. So they name only zrun's
 installation and the user's own cache, never a temporary folder.
 
-A rank's subprocess that may upload gets upload-site/sitecustomize.py in the same way, which only filters uploads.
+A rank's subprocess that may upload gets entry/upload-site/sitecustomize.py in the same way, which only filters uploads.
 
 The alternatives fail: scripts also assign to PATH, virtual environments ignore `usercustomize`, and a `.pth` file would
 have to be written into the user's environment.
@@ -26,10 +26,11 @@ from typing import Final
 from zrun.core import env
 from zrun.core.host import trust
 from zrun.core.host.private_files import make_folder
+from zrun.core.interpreters import ENTRY
 from zrun.core.ipc.command_folder import CommandFolder
 
-_SITE: Final = Path(__file__).absolute().with_name("site")
-_UPLOAD_SITE: Final = _SITE.with_name("upload-site")
+_SITE: Final = ENTRY / "site"
+_UPLOAD_SITE: Final = ENTRY / "upload-site"
 _SITES: Final = (str(_SITE), str(_UPLOAD_SITE))
 _LIBRARY_PREFIX: Final = "zrun-keep-path-"
 _BUILD_S: Final = 20.0

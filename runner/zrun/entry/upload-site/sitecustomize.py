@@ -1,8 +1,8 @@
 """Keeps zrun's files out of the uploads of a Python program below a rank, such as `hf upload`.
 
-../injection.py puts this folder on the path. Unlike ../site/sitecustomize.py, this file takes nothing over, and a
-process that does not import huggingface_hub imports nothing more than it would have. It may be any version of Python,
-so this file keeps to the syntax that all of them have, and it must never raise.
+core/command/injection.py puts this folder on the path. Unlike ../site/sitecustomize.py, this file takes nothing over,
+and a process that does not import huggingface_hub imports nothing more than it would have. It may be any version of
+Python, so this file keeps to the syntax that all of them have, and it must never raise.
 """
 # ruff: noqa: ANN001, ANN202, ANN204, PTH118, PTH120
 # mypy: allow-untyped-defs, allow-untyped-calls
@@ -12,7 +12,7 @@ import sys
 
 _FOLDER = os.path.dirname(__file__)
 # This folder makes zrun importable in an interpreter that lacks it, without exposing any other package.
-_RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path")
+_RANK_PATH = os.path.join(os.path.dirname(_FOLDER), "rank-path")
 _OLDEST_PYTHON = (3, 10)
 
 
@@ -32,9 +32,12 @@ def _watch_uploads():
     path = sys.path[:]
     sys.path.append(_RANK_PATH)
     try:
-        # Import statements would break the rule that zrun.core imports nothing from zrun.watch.
-        __import__("zrun.watch.process.own_modules", fromlist=["_"]).avoid_users_modules()
-        __import__("zrun.watch.hub_uploads", fromlist=["_"]).watch()
+        from zrun.watch.process import own_modules
+
+        own_modules.avoid_users_modules()
+        from zrun.watch import hub_uploads
+
+        hub_uploads.watch()
     except Exception as error:
         warning = "zrun: warning: uploads from " + sys.executable + " may include run directories: " + repr(error)
         sys.stderr.write(warning + "\n")

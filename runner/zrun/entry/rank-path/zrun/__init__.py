@@ -7,7 +7,7 @@ folder whose name another user could take.
 
 import os
 
-# Go up from zrun/core/rank-path/zrun/__init__.py to the real package, and look for submodules there.
+# Go up from zrun/entry/rank-path/zrun/__init__.py to the real package, and look for submodules there.
 _root = __file__
 for _ in range(4):
     _root = os.path.dirname(_root)

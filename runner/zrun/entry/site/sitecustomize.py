@@ -1,7 +1,7 @@
 """Lets zrun notice a launcher, such as torchrun, in any Python process below a command that zrun runs.
 
-../injection.py puts this folder on the path, so Python imports this file at the start of each such process. The last
-lines run the user's own `sitecustomize`, if there is one, and then `_start`, which is the entry point.
+core/command/injection.py puts this folder on the path, so Python imports this file at the start of each such process.
+The last lines run the user's own `sitecustomize`, if there is one, and then `_start`, which is the entry point.
 
 A process that reaches no launcher, and imports neither torch nor huggingface_hub, imports nothing more than it would
 have, unless it is below a rank's wrapper (restart/inputs/wrappers.py). It may be any version of Python, so this file
@@ -15,7 +15,7 @@ import sys
 
 _FOLDER = os.path.dirname(__file__)
 # This folder makes zrun importable in an interpreter that lacks it, without exposing any other package.
-_RANK_PATH = os.path.join(os.path.dirname(os.path.dirname(_FOLDER)), "rank-path")
+_RANK_PATH = os.path.join(os.path.dirname(_FOLDER), "rank-path")
 _LIGHTNING = ("lightning", "lightning_fabric", "pytorch_lightning")
 _LAUNCHING_PACKAGES = ("torch.distributed.launcher", "accelerate.commands", "ultralytics.engine")
 _PACKAGES = _LAUNCHING_PACKAGES + _LIGHTNING
@@ -26,9 +26,10 @@ _OLDEST_PYTHON = (3, 10)
 
 def _import(name):
     """Import a module of zrun, after making sure that it gets no user's file in place of a standard module."""
-    __import__("zrun.watch.process.own_modules", fromlist=["_"]).avoid_users_modules()
-    # An import statement would break the rule that zrun.core imports nothing from zrun.worker. With any `fromlist`, the
-    # result is the named module, and not the package `zrun`.
+    from zrun.watch.process import own_modules
+
+    own_modules.avoid_users_modules()
+    # With any `fromlist`, the result is the named module, and not the package `zrun`.
     return __import__(name, fromlist=["_"])
 
 
@@ -80,7 +81,9 @@ def _is_stage(words):
         # Discard stderr. If zrun cannot be imported, `_call` warns of that once the process reaches a launcher.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
         sys.path.append(_RANK_PATH)
-        status = int(not __import__("zrun.worker.command.stages", fromlist=["is_job"]).is_job(words))
+        from zrun.worker.command.stages import is_job
+
+        status = int(not is_job(words))
     finally:
         os._exit(status)
 
