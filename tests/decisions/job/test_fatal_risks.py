@@ -31,8 +31,9 @@ def test_the_manual_has_the_same_table():
     assert set(starts) == set(Start)
     assert {cell for row in rows for cell in row[1:]} == {"Stops", "Goes on"}
     shown = {
-        re.search(r"`(.+?)`", risk)[1]: {start for start, cell in zip(starts, cells, strict=True) if cell == "Stops"}
-        for risk, *cells in rows
+        code: {start for start, cell in zip(starts, cells, strict=True) if cell == "Stops"}
+        for risks, *cells in rows
+        for code in re.findall(r"`(.+?)`", risks)
     }
     assert shown == STOPS_AT
 
