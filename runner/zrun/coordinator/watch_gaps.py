@@ -9,6 +9,7 @@ from zrun.coordinator.nodes.table import NodeTable
 from zrun.decisions.events import WatchInterrupted
 from zrun.decisions.hang.gaps import SHORTEST_GAP_S
 from zrun.decisions.hang.proofs import STALE_S
+from zrun.decisions.job.hung_restart import relies_on_sight
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import AttemptRecord
 
@@ -19,10 +20,14 @@ def is_out_of_sight(job: JobRecord, now: float) -> bool:
 
 
 def find_interruption(job: JobRecord, now: float) -> WatchInterrupted | None:
-    """Return the event that stops the job's wait for a suspected hang, if that wait runs while no rank is seen."""
-    if not is_out_of_sight(job, now) or job.state.timers.keys().isdisjoint({PATIENCE, BUSY}):
+    """Return the event that keeps the job from acting on a suspected hang, if it could while no rank is seen."""
+    if job.watchdog_state.attempt != job.state.attempt and relies_on_sight(job.state):
+        return WatchInterrupted(job.state.attempt, 0.0, outdates_suspicion=True)  # it is an earlier coordinator's
+    if not is_out_of_sight(job, now):
         return None
-    return WatchInterrupted(job.state.attempt, now - job.watchdog_state.heard_at)
+    if job.state.timers.keys().isdisjoint({PATIENCE, BUSY}) and not relies_on_sight(job.state):
+        return None
+    return WatchInterrupted(job.state.attempt, now - job.watchdog_state.heard_at, outdates_suspicion=True)
 
 
 def follow_reports(job: JobRecord, attempt: AttemptRecord, node_table: NodeTable) -> None:

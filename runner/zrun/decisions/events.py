@@ -39,6 +39,8 @@ class Submitted(_Event, frozen=True, tag="Submitted"):
     """The cluster serves several jobs, so this one can start on another node if the first does not respond."""
     counts_unsaved_steps: bool = False
     """The goodput takes steps that are unsaved at an early end for lost. Older runs keep the figure that they had."""
+    credentials: dict[str, str] = {}
+    """The values of the references in the job and its environment. Only a standing coordinator journals them."""
 
 
 class NodeHeard(_Event, frozen=True, tag="NodeHeard"):
@@ -376,6 +378,8 @@ class WatchInterrupted(_Event, frozen=True, tag="WatchInterrupted"):
 
     attempt: int
     seconds: float
+    outdates_suspicion: bool = False
+    """Until that report, a requested restart does not skip its save either. It is false in journals of 0.11.0."""
 
 
 class Command(_Event, frozen=True, tag="Command"):
@@ -395,6 +399,8 @@ class Command(_Event, frozen=True, tag="Command"):
     """For preempt: seconds until the processes must be gone."""
     options: dict[str, Any] = {}
     """Details that depend on `what`, such as the "signal" behind a stop, or the new "spec" of a resume."""
+    credentials: dict[str, str] = {}
+    """For resume: see `Submitted`."""
 
 
 class DurationOver(_Event, frozen=True, tag="DurationOver"):

@@ -242,6 +242,7 @@ def _dispatch(context: EventContext, event: Event) -> str:
             running.handle_suspension(context, event)
         case WatchInterrupted():
             suspicions.handle_interruption(context, event)
+            hung_restart.handle_interruption(context, event)
 
         case Command():
             commands.handle_command(context, event)

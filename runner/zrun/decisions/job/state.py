@@ -411,6 +411,8 @@ class Incident:
     """A hang is suspected, but the attempt has not been ended."""
     suspected: Suspected | None = None
     """The hang detector's latest report."""
+    is_report_outdated: bool = False
+    """zrun has lost sight of the ranks since that report."""
     stood_s: float = 0.0
     """Seconds from the suspicion until it was acted on."""
     suspected_after_s: float | None = None

@@ -52,6 +52,7 @@ def handle_suspicion(context: EventContext, event: Suspected) -> None:
         if job.latest_attempt is not None:
             incident.suspected_after_s = job.running_s(job.latest_attempt, context.now)
     incident.suspected = event
+    incident.is_report_outdated = False
     # An event has `paths` if the ranks have run different code.
     incident.set_headline(summarize_paths(event.paths, event) if event.paths else with_source_lines(event))
     context.update_incident(incident)
