@@ -36,10 +36,34 @@ def launch_again(folder: RunFolder, token: str = "") -> str:
     return http.read_token(folder.token)
 
 
-def test_a_private_token_is_kept_in_silence(folder, capfd):
+def test_a_token_that_a_kill_has_left_is_replaced_in_silence(folder, capfd):
+    token = read_token(folder)
+    assert launch_again(folder) != token
+    assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize("survivor", ["agent", "coordinator"])
+def test_the_private_token_of_a_surviving_process_is_kept(folder, survivor):
+    process = {"pid": os.getpid(), "started": read_start_time(os.getpid())}
+    atomic_files.write_json(folder.supervisor_state, {"host": socket.gethostname(), survivor: process})
     token = read_token(folder)
     assert launch_again(folder) == token
-    assert not capfd.readouterr().err
+
+
+def test_the_token_of_joined_nodes_outlasts_a_kill(folder):
+    backend.write(folder, backend.Backend(port=29500))
+    token = read_token(folder)
+    assert launch_again(folder) == token
+
+
+@pytest.mark.parametrize(("slurm_job", "is_kept"), [("7", True), ("8", False)])
+def test_only_the_same_slurm_job_keeps_the_token(folder, monkeypatch, slurm_job, is_kept):
+    record = slurm_record.SlurmRecord(job="7", cluster="c", origin="", restarts=0, log="", submission=None)
+    slurm_record.write(folder, record)
+    for name, value in {"SLURM_JOB_ID": slurm_job, "SLURM_CLUSTER_NAME": "c", "SLURM_RESTART_COUNT": "1"}.items():
+        monkeypatch.setenv(name, value)
+    token = read_token(folder)
+    assert (launch_again(folder) == token) == is_kept
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o660, 0o604])
@@ -49,7 +73,8 @@ def test_an_exposed_token_is_replaced_once(folder, capfd, mode):
     token = launch_again(folder)
     assert token != exposed
     assert "so it has a new one" in capfd.readouterr().err
-    assert launch_again(folder) == token
+    launch_again(folder)
+    assert not capfd.readouterr().err
 
 
 def test_a_restarted_coordinator_keeps_the_token_and_the_next_launch_replaces_it(folder):
@@ -106,7 +131,16 @@ def test_the_token_ends_with_its_job_and_a_resume_makes_a_new_one(folder, capfd,
     assert not capfd.readouterr().err
 
 
-def test_wait_returns_once_the_token_is_gone_or_its_time_is_up(folder):
+def test_wait_does_not_wait_for_a_token_that_ends_with_its_job(folder, monkeypatch):
+    monkeypatch.setattr("zrun.cli.commands.running.wait.wait_for_end", lambda *_: pytest.fail("it has waited"))
+    atomic_files.write_json(folder.spec_json, {"name": "train", "run": ["train.py"]})
+    atomic_files.write_json(folder.verdict_file, {"state": "SUCCEEDED"})
+    assert main(["wait", str(folder.root)]) == 0
+
+
+def test_wait_returns_once_the_token_of_joined_nodes_is_gone_or_its_time_is_up(folder, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    backend.write(folder, backend.Backend(port=29500))
     atomic_files.write_json(folder.spec_json, {"name": "train", "run": ["train.py"]})
     atomic_files.write_json(folder.verdict_file, {"state": "SUCCEEDED"})
     with os.fdopen(hold_lock(folder)) as supervisor_lock:

@@ -1,4 +1,4 @@
-"""Gives a run that is about to start a token that no other user has been able to read."""
+"""Gives a run that is about to start a token that no other user has been able to read, even in a copy."""
 
 import os
 import secrets
@@ -8,15 +8,28 @@ from zrun.client import credential_store
 from zrun.client.lookup import read_token, token_from_env
 from zrun.client.registry import state_folder
 from zrun.core import env
-from zrun.core.auth.exposed_token import linked_token_name, locate_token, replace_token, was_exposed
+from zrun.core.auth.exposed_token import linked_token_name, locate_token, remove_token, replace_token, was_exposed
 from zrun.core.host import atomic_files, private_files
 from zrun.core.run_dir import RunFolder
 from zrun.core.stdio import say
 from zrun.core.storage import reads
+from zrun.launch import slurm_runs
 from zrun.launch.runs_on_volume import is_on_volume
 from zrun.launch.supervisor import backend
 from zrun.launch.supervisor.files import living_children
 from zrun.spec.job import JobSpec
+
+
+def renew_token(folder: RunFolder, given_token: str = "") -> None:
+    """Like `secure_token`, for a run that continues. A token that a kill or `scancel` has left is replaced too.
+
+    It is kept only if something may still use it: a surviving process, the same Slurm job after a requeue, or nodes
+    that join by themselves.
+    """
+    may_be_in_use = living_children(folder) or slurm_runs.is_left_to_us(folder) or backend.read(folder).port
+    if not may_be_in_use and not was_exposed(folder):
+        remove_token(folder)
+    secure_token(folder, given_token)
 
 
 def secure_token(folder: RunFolder, given_token: str = "") -> None:

@@ -19,7 +19,7 @@ from zrun.launch.choice.records import RunChoice
 from zrun.launch.job_file import JobFile
 from zrun.launch.rollback import rollback_options
 from zrun.launch.same_command import Command
-from zrun.launch.start.access_token import secure_token
+from zrun.launch.start.access_token import renew_token
 from zrun.launch.supervisor.start import request_resume
 from zrun.migrations import input_records
 from zrun.migrations.spec import read_stored_spec
@@ -85,7 +85,7 @@ def prepare_resume(
     """
     input_records.store_converted(folder)
     move = moved_runs.settle(folder, spec)
-    secure_token(folder, token)
+    renew_token(folder, token)
 
     # Clear the last launch's flags: that it resumed without `--resume` or accepted edits, that it ended in favour of
     # an earlier run, and what it launched.

@@ -33,7 +33,7 @@ from zrun.launch.choice.records import RunChoice
 from zrun.launch.code_copies import providing
 from zrun.launch.job_file import JobFile
 from zrun.launch.start import credentials
-from zrun.launch.start.access_token import secure_token
+from zrun.launch.start.access_token import renew_token
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.continued import note_allowed_code
 from zrun.launch.start.embedded import announce_choice, create_run, reject_other_users_run
@@ -74,7 +74,7 @@ class _AcceptedJob:
         )
         slurm_record.withdraw_stop(folder)  # an earlier `zrun stop` must not end this submission
         slurm_record.write(folder, record)
-        secure_token(folder)  # a run that had ended has none
+        renew_token(folder)
         folder.spec_json.touch()  # its mtime determines the newest run
         registry.register(folder.job, submission["spec"]["name"], folder.root)
         say(f"zrun: Slurm job {record['job']}; `zrun stop {folder.job}` stops it, in the queue or after a save")

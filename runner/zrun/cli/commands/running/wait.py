@@ -11,6 +11,7 @@ from zrun.client.job import Job, WaitTimeoutError, final_code
 from zrun.client.lookup import Target
 from zrun.core.run_dir import RunFolder
 from zrun.decisions.views.decoding import decode_status
+from zrun.launch.supervisor import backend
 from zrun.launch.supervisor.start import ENDS_WITHIN_S, wait_for_end
 
 
@@ -31,7 +32,8 @@ def wait(target: Target, timeout: str | None, as_json: bool) -> int:
         if as_json:
             console.put_json(error.status.raw if error.status else {"live": False})
         raise
-    if job.run_dir is not None:  # the supervisor removes the token as it exits, and the caller may copy the run next
+    # The caller may copy the run next. The token of joined nodes stays valid, so wait for the supervisor to move it.
+    if job.run_dir is not None and backend.read(RunFolder(job.run_dir)).port:
         left_s = ENDS_WITHIN_S if limit_s is None else began + limit_s - time.monotonic()
         wait_for_end(RunFolder(job.run_dir), min(left_s, ENDS_WITHIN_S))
     if as_json:
