@@ -1,6 +1,7 @@
 """A run holds no credential, and resumes as if it did. Starts no training."""
 
 import json
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -18,14 +19,14 @@ from zrun.launch.job_file import JobFile
 from zrun.launch.job_file_record import JobFileRecord
 from zrun.launch.observer import RunObserver
 from zrun.launch.same_command import Command
-from zrun.launch.start import credentials, slurm
+from zrun.launch.start import cluster, credentials, slurm
 from zrun.launch.start.embedded import prepare_run
 from zrun.launch.supervisor.backend import Backend
 from zrun.launch.supervisor.slurm_job import SlurmJob
 from zrun.migrations.spec import read_stored_spec
 from zrun.render.target import RenderRequest
 from zrun.spec.job import JobSpec, spec_from_dict
-from zrun.spec.secret_values import hide_credentials, select_redacted
+from zrun.spec.secret_values import hide_credentials, reveal_credentials, select_redacted
 from zrun.wire.order import JobConfig
 
 VALUE = "a-made-up-credential"
@@ -147,10 +148,23 @@ def test_a_submission_to_slurm_stores_no_credential(tmp_path, spec, monkeypatch)
     assert credentials.supply(submitted) == spec
 
 
-def test_a_run_that_is_submitted_again_has_a_token_in_the_queue(tmp_path, spec, monkeypatch):
+@pytest.mark.parametrize("was_cancelled", [False, True])
+def test_a_run_that_is_submitted_again_has_a_new_token_in_the_queue(tmp_path, spec, monkeypatch, was_cancelled):
     monkeypatch.setattr(slurm, "_sbatch", lambda *_: slurm._AcceptedJob("7", "", {}))
     request = RenderRequest(spec, tmp_path / "job.yaml", "zrun", text="name: train\nrun: train.py\n")
     (folder,) = slurm.submit(request, [JobFile(tmp_path / "runs", spec)], [])
-    folder.token.unlink()
+    first_token = folder.token.read_text()
+    if not was_cancelled:
+        folder.token.unlink()
     slurm.resubmit(folder, slurm_record.read_submission(folder), spec_from_dict(read_stored_spec(folder)), {}, "zrun")
-    assert folder.token.read_text()
+    assert folder.token.read_text() not in {"", first_token}
+
+
+def test_a_submission_to_a_standing_cluster_stores_no_credential(tmp_path, spec, monkeypatch):
+    client = MagicMock(**{"jobs.return_value": [], "submit.return_value": {"job": "train-0000aa"}})
+    client.__enter__.return_value = client
+    monkeypatch.setattr(cluster, "connect", lambda *_, **__: client)
+    target, _ = cluster.submit_run(JobFile(tmp_path / "runs", spec), "the test's", attach=False, once="")
+    assert files_with_value(target.folder) == []
+    (body,) = client.submit.call_args.args
+    assert reveal_credentials(spec_from_dict(body["spec"]), body["secrets"]) == spec

@@ -15,17 +15,19 @@ import msgspec
 from zrun.coordinator.cluster.cluster import Cluster
 from zrun.coordinator.cluster.forgetting import FORGET
 from zrun.coordinator.jobs.record import JobRecord
+from zrun.core.env import is_text
 from zrun.core.errors import UsageError
 from zrun.core.host.atomic_files import write_json
 from zrun.core.host.private_files import make_unversioned_folder
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
+from zrun.core.strings.credentials import PREFIX, hide_in_text
 from zrun.core.strings.secret_references import hide_variables
 from zrun.decisions.events import Command, Submitted
 from zrun.migrations.spec import upgrade_posted_spec
 from zrun.spec.job import JobSpec, spec_from_dict, spec_to_dict
-from zrun.spec.secret_values import hide_secrets, select_secrets
+from zrun.spec.secret_values import hide_credentials, hide_secrets, select_secrets
 
 _ENV_NAME: Final = re.compile(r"[^=\0]+")
 
@@ -75,15 +77,22 @@ class Commands:
         if "moved" in (options or {}):
             raise UsageError("a request cannot move a run", "launch the job in its new place")
         spec = _parse_spec(options["spec"]) if options and "spec" in options else job.spec
+        credentials: dict[str, str] = {}
         if what == "resume":
             new_secrets = _validate_secrets(secrets or {}, spec)
             _require_secrets(spec, {**job.environment.secrets, **new_secrets})
             job.take_secrets(new_secrets)
+            credentials = _select_credentials(new_secrets)
         if options and "spec" in options:
             # The options are journaled, so the spec gets all its fields, and references in place of its secrets.
-            options = options | {"spec": spec_to_dict(hide_secrets(spec, job.environment.secrets))}
+            spec = hide_secrets(spec, job.environment.secrets)
+            hidden, values = hide_credentials(spec)
+            if not values.keys() <= hide_credentials(job.spec)[1].keys():  # a job of 0.11.0 stays as it is
+                spec = hidden
+                credentials |= values
+            options = options | {"spec": spec_to_dict(spec)}
 
-        event_number = send_command(self.cluster, job, Command(what, who, within_s, options or {}))
+        event_number = send_command(self.cluster, job, Command(what, who, within_s, options or {}, credentials))
         await self.cluster.until_committed(event_number)
         return event_number
 
@@ -131,11 +140,16 @@ class Commands:
         if job_id in self.cluster.jobs or job_id in self.cluster.evicted.by_id:
             raise ConflictError(f"{job_id} was already submitted", f"zrun status {job_id}")
 
+        spec, credentials = hide_credentials(spec)
+        credentials |= _select_credentials(secrets)
+        variables = _hide_in_environment(hide_variables(env, select_secrets(spec, secrets)), credentials)
+
         await asyncio.to_thread(_write_folder, folder, spec)
         # The environment must be registered before the event, which creates the job's record from it.
-        self.cluster.environments.register(job_id, hide_variables(env, select_secrets(spec, secrets)), secrets)
+        self.cluster.environments.register(job_id, variables, secrets)
         await asyncio.to_thread(self.cluster.environments.save_env, job_id, folder.root)
-        event_number = submit_job(self.cluster, Submitted(job_id, spec_to_dict(spec), str(folder.root), fresh))
+        submitted = Submitted(job_id, spec_to_dict(spec), str(folder.root), fresh, credentials=credentials)
+        event_number = submit_job(self.cluster, submitted)
         await self.cluster.until_committed(event_number)
         return self.cluster.jobs[job_id]
 
@@ -158,6 +172,18 @@ def send_command(cluster: Cluster, job: JobRecord, event: Command) -> int:
     if resuming:
         cluster.schedule()
     return event_number
+
+
+def _select_credentials(secrets: Mapping[str, str]) -> dict[str, str]:
+    """Return the values that belong in the journal. That holds only valid UTF-8."""
+    return {name: value for name, value in secrets.items() if name.startswith(PREFIX) and is_text(value)}
+
+
+def _hide_in_environment(variables: Mapping[str, str], credentials: dict[str, str]) -> dict[str, str]:
+    """Return the variables with references, whose values are added to `credentials`."""
+    return {
+        name: hide_in_text(value, credentials, name) if is_text(value) else value for name, value in variables.items()
+    }
 
 
 def _check_encodable(value: Any) -> None:

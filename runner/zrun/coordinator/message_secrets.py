@@ -16,9 +16,9 @@ def without_secrets(message: Notification, job: JobRecord, all_jobs: Iterable[Jo
     It lacks the job's declared secrets, what the dashboard hides of `all_jobs`, and the credentials in the job's
     variables.
     """
-    variables = job.environment.env | job.spec.env
+    variables = job.variables | job.spec.env
     guessed = secrets_of({"env": variables}).union(*(other.guessed_secrets for other in all_jobs))
-    scrubber = Scrubber([*job.environment.secrets.values(), *guessed])
+    scrubber = Scrubber([*job.named_secrets.values(), *guessed])
     scrubber.learn_variables(variables)
 
     def hide(text: str) -> str:

@@ -3,6 +3,7 @@
 import pytest
 
 from zrun.cli.launcher import kubernetes
+from zrun.core import env
 from zrun.core.errors import NotFoundError, UsageError
 from zrun.decisions.job.membership.placement import WORKLOAD
 from zrun.render.job import FINAL_CODES
@@ -75,3 +76,17 @@ def test_any_pod_fails_its_workload_once_the_wait_for_a_pod_has_expired(make_run
     spec = JobSpec(name="gpt2", run=["x.py"], placement=Placement(labels={WORKLOAD: "own"}))
     assert kubernetes.Submitter(coordinator, spec, run.root.parent, fresh=False).watch() in FINAL_CODES
     assert statuses == []
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_pod_stores_no_credential(make_run, monkeypatch, tmp_path, is_resumed):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(env, "set_or_unset", lambda _: None)
+    workload = "own" if is_resumed else "other"
+    state = "PREEMPTED" if is_resumed else "STOPPED"
+    run = make_run("gpt2-0000aa", state=state, spec={"placement": {"labels": {WORKLOAD: workload}}})
+    spec = JobSpec("gpt2", ["x.py", "--hub_token", "made-up"], placement=Placement(labels={WORKLOAD: "own"}))
+    folder, _ = kubernetes.Submitter(Coordinator(state), spec, run.root.parent, fresh=False).start()
+    stored = "".join(path.read_text() for path in folder.root.iterdir() if path.is_file())
+    assert "ZRUN_CREDENTIAL_HUB_TOKEN" in stored
+    assert "made-up" not in stored

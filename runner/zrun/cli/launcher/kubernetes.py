@@ -38,6 +38,7 @@ from zrun.launch.choice.by_name import last_of_training
 from zrun.launch.choice.decision import describe_changes
 from zrun.launch.job_file import JobFile
 from zrun.launch.job_file_record import JobFileRecord
+from zrun.launch.start import credentials
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.launch.supervisor.main import zrun
@@ -202,7 +203,8 @@ class Submitter:
         folder = runs.make_folder(self.parent, self.spec.name)
         # Print the plan's warnings, without assuming that the ranks have this machine's memory.
         check_plan(self.spec, folder, here=False)
-        runs.write_job(folder, spec_to_dict(self.spec), to_yaml(self.spec))
+        stored = credentials.withhold(folder, self.spec)
+        runs.write_job(folder, spec_to_dict(stored), to_yaml(stored))
         self.additions.write(folder)
         self._submit(folder)
         return folder, False
@@ -249,7 +251,8 @@ class Submitter:
         spec = spec_to_dict(resumed)
         options = {"spec": spec, "unasked": True}
         self.client.send_command(run.job, "resume", {"options": options, "secrets": self._secrets()})
-        runs.write_job(run, spec, to_yaml(resumed))
+        stored = credentials.withhold(run, resumed)
+        runs.write_job(run, spec_to_dict(stored), to_yaml(stored))
         self.additions.write(run)
         console.say(f"zrun: {run.job}: resuming in {run.root}")
 

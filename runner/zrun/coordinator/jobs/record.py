@@ -1,6 +1,7 @@
 """The coordinator's record of a job: its state machine, event summary, run files, environment and secrets.
 
-The submitter supplies the environment and secret values. Secrets are never written to disk.
+The submitter supplies the environment and secret values. Declared secrets are never written to disk. A standing
+coordinator keeps the job's other credentials in its journal, which lies outside the run and reaches its successor.
 
 `EnvironmentStore`, the second class, holds those values for all jobs. It creates each `JobRecord` with them, and
 removes the secrets from what the agents report.
@@ -31,6 +32,7 @@ from zrun.core.host.atomic_files import write_bytes
 from zrun.core.ids import JobId
 from zrun.core.lenient_json import read_json
 from zrun.core.run_dir import RunFolder
+from zrun.core.strings.credentials import PREFIX, reveal
 from zrun.core.strings.redact import MASK, Redactor, looks_secret
 from zrun.core.strings.scrubber import scrub_words
 from zrun.decisions.actions import Action, RecordEvent
@@ -56,7 +58,7 @@ _MAY_HOLD_SECRETS = ("failures", "save_failures", "metrics", "warnings", "left_b
 
 @dataclass(slots=True)
 class JobEnvironment:
-    """The environment submitted with a job. `secrets` exist only in memory."""
+    """The environment submitted with a job. `secrets` also has the values of its references to credentials."""
 
     env: dict[str, str] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict)
@@ -89,7 +91,8 @@ class JobRecord:
         self.folder = RunFolder(Path(submitted.run_dir))
         self.environment = environment
         self._clock = clock
-        self.redactor = Redactor(select_redacted(submitted.spec, environment.secrets).values())
+        self._submitted_spec = spec_from_dict(submitted.spec)
+        self.redactor = Redactor()
 
         self.machine = JobMachine(JobId(self.id))
         if saved_state is not None:
@@ -103,7 +106,8 @@ class JobRecord:
         self.found_at = -math.inf
         """When a request last looked the job up."""
 
-        self._submitted_spec = spec_from_dict(submitted.spec)
+        self._journaled_credentials = submitted.credentials
+        self.take_secrets(submitted.credentials)
         self.guessed_secrets = secrets_of(submitted.spec) | secrets_of(spec_to_dict(self.spec_with_credentials))
         """What looks like a credential in the job's current and earlier commands.
 
@@ -150,7 +154,8 @@ class JobRecord:
 
     def saved_state(self) -> SavedState:
         """Return a saved state equivalent to replaying the job's events."""
-        submitted = Submitted(self.id, spec_to_dict(self._submitted_spec), str(self.folder.root))
+        spec = spec_to_dict(self._submitted_spec)
+        submitted = Submitted(self.id, spec, str(self.folder.root), credentials=self._journaled_credentials)
         return SavedState(
             self.submission_stamp,
             submitted,
@@ -199,9 +204,21 @@ class JobRecord:
         return [name for name in self.spec.secret_names if name not in self.environment.secrets]
 
     def take_secrets(self, values: Mapping[str, str]) -> None:
-        """Store resubmitted secrets in memory. Their previous values remain redacted."""
+        """Store secrets in memory. Their previous values remain redacted."""
         self.environment.secrets.update(values)
-        self.redactor.add_secrets(values.values())
+        self.redactor.add_secrets(select_redacted(spec_to_dict(self.spec), self.named_secrets).values())
+
+    @property
+    def named_secrets(self) -> dict[str, str]:
+        """The secrets without the credentials that only the submitter's environment, or an earlier spec, refers to."""
+        names = self.spec.credential_names
+        secrets = self.environment.secrets
+        return {name: value for name, value in secrets.items() if name in names or not name.startswith(PREFIX)}
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The submitter's environment with its credentials. Never store it."""
+        return {name: reveal(text, self.environment.secrets) for name, text in self.environment.env.items()}
 
     @property
     def state(self) -> Job:
@@ -231,6 +248,9 @@ class JobRecord:
             self.log.exception("job state machine failed", why=str(error), because=entry.n)
             actions = [RecordEvent("own-failure", {"error": f"{type(error).__name__}: {error}"}, entry.n)]
 
+        if isinstance(entry.event, Command):  # it may have changed the spec, and so which credentials are redacted
+            self._journaled_credentials = self._journaled_credentials | entry.event.credentials
+            self.take_secrets(entry.event.credentials)
         if self.spec is not previous_spec:
             self.guessed_secrets |= secrets_of(spec_to_dict(self.spec_with_credentials))
         if self.state.attempt != previous_attempt:
@@ -303,7 +323,7 @@ class EnvironmentStore:
             job.id,
             str(job.folder.root),
             spec_to_dict(job.spec_with_credentials),
-            dict(job.environment.env),
+            job.variables,
             secrets,
             leaves_strays=self.leaves_strays,
         ).split_binary()

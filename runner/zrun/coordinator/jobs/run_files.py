@@ -52,13 +52,16 @@ from zrun.decisions.views.schema import IncidentDetail, JobVerdict
 from zrun.spec.job import JobSpec, spec_to_dict
 from zrun.wire.order import JobOrder
 
-_BULKY: Final = {
-    Submitted: ("spec",),
+_OMITTED: Final = {
+    Submitted: ("spec", "credentials"),
     RankEnded: ("failures",),
-    Command: ("options",),
+    Command: ("options", "credentials"),
     FactsRestored: ("attempts", "incidents", "checkpoints"),
 }
-"""Fields omitted because spec.json, verdict.json or the incident files have them. Options are listed by name only."""
+"""Fields omitted because spec.json, verdict.json or the incident files have them, or because no run may hold them.
+
+Options are listed by name only.
+"""
 
 
 class RunFiles:
@@ -202,7 +205,7 @@ class RunFiles:
 def event_line(entry: Entry) -> dict[str, Any]:
     """Return an event's line in events.jsonl."""
     fields: dict[str, Any] = msgspec.to_builtins(entry.event)
-    for name in _BULKY.get(type(entry.event), ()):
+    for name in _OMITTED.get(type(entry.event), ()):
         fields.pop(name, None)
     if isinstance(entry.event, RankEnded):
         fields["ranks"] = [failure.get("rank") for failure in entry.event.failures]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zrun.client import registry
+from zrun.client import credential_store, registry
 from zrun.client.lookup import Target, connect
 from zrun.core import env
 from zrun.core.errors import ZrunError
@@ -21,6 +21,7 @@ from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.choice.decision import choose_run
 from zrun.launch.job_file import JobFile, JobFileRun
+from zrun.launch.start import credentials
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
 from zrun.migrations.spec import read_stored_spec
@@ -71,7 +72,7 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
         # A choice without a folder asks for a new run.
         if choice.folder is None:
             folder = _create_run(job_file)
-            job = _submit(client, spec, folder, fresh=job_file.fresh)
+            job = _submit(client, credentials.withhold(folder, spec), folder, fresh=job_file.fresh)
             job_file.record(folder, is_new=True)
             say(f"zrun: {job}: submitted to {address}")
         else:
@@ -102,7 +103,7 @@ def _resume(client: "Client", job_file: JobFile, job: str, folder: RunFolder) ->
     # A run that began with a seed stays seeded, or its random splits would change.
     stored_spec = read_stored_spec(folder)
     spec = keep_milestones(keep_seeding(job_file.spec, stored_spec), stored_spec)
-    spec = keep_data_limit(spec, stored_spec)
+    spec = credentials.withhold(folder, keep_data_limit(spec, stored_spec))
     check_checkpoints(spec.checkpoint, spec.name, job, fresh=job_file.fresh)
     secrets = env.select(spec.secret_names)
     options = {"spec": spec_to_dict(spec), "unasked": job_file.resume is None}
@@ -147,4 +148,5 @@ def _submit(client: "Client", spec: JobSpec, folder: RunFolder, *, fresh: bool) 
         for path in (folder.spec_json, folder.job_yaml, folder.token, folder.plan, folder.gitignore):
             path.unlink(missing_ok=True)
         folder.root.rmdir()
+        credential_store.forget(folder.job)
         raise
