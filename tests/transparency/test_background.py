@@ -83,10 +83,10 @@ def test_an_upload_goes_on_at_a_terminal(zrun, is_closed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("secrets", "logs"), [("[]", ["sent", "closed"]), ("[KEY]", [])])
-def test_a_job_file_logs_the_late_output_unless_it_has_secrets(zrun, secrets, logs):
+@pytest.mark.parametrize(("secrets", "logs"), [("[]", ["sent", "closed"]), ("[KEY]", ["[secret]", "closed"])])
+def test_a_job_file_logs_the_late_output_without_its_secrets(zrun, secrets, logs):
     (zrun.folder / "job.yaml").write_text("name: toy\nrun: upload.py\n")
-    zrun.job.env["KEY"] = "made-up-key"
+    zrun.job.env["KEY"] = "sent"
     assert zrun.run(f"zrun launch job.yaml --set 'secrets={secrets}'")[0] == 0
 
     finish_upload(zrun)

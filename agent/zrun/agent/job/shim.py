@@ -120,9 +120,9 @@ class ShimLink:
         self._spares_strays = job.config.leaves_strays and may_spare_strays(
             job.machine.state, is_sparing=self._spares_strays
         )
-        # Nothing redacts the strays' output, so it is not stored for a job with secrets.
-        late_log = os.devnull if job.redactor.active else str(job.storage.node_dir / "background.log")
-        job.shim.kill(self._kill_number, name_strays=name_strays, late_log=late_log if self._spares_strays else None)
+        late_log = str(job.storage.node_dir / "background.log") if self._spares_strays else None
+        secret_forms = job.redactor.forms if self._spares_strays else ()
+        job.shim.kill(self._kill_number, name_strays=name_strays, late_log=late_log, secret_forms=secret_forms)
 
     async def close(self) -> None:
         self._closing = True

@@ -238,13 +238,23 @@ class ShimClient:
     def signal(self, ranks: Sequence[int], number: int) -> None:
         self._send({"do": "signal", "ranks": list(ranks), "signal": number})
 
-    def kill(self, number: int, *, name_strays: bool = False, late_log: str | None = None) -> None:
+    def kill(
+        self, number: int, *, name_strays: bool = False, late_log: str | None = None, secret_forms: Sequence[str] = ()
+    ) -> None:
         """Kill the job's processes. `number` identifies this request, and comes back as the id of the answer, "swept".
 
         With `name_strays`, the answer lists the processes that the script has left running. With `late_log`, those
         stay alive, as KillRequest describes.
         """
-        self._send({"do": "kill", "id": number, "name_strays": name_strays, "late_log": late_log})
+        self._send(
+            {
+                "do": "kill",
+                "id": number,
+                "name_strays": name_strays,
+                "late_log": late_log,
+                "secret_forms": list(secret_forms),
+            }
+        )
 
     def set_keepalive_timeout(self, lease_s: float) -> None:
         """Set how long the shim tolerates missing keepalives. The request calls that timeout a "lease"."""

@@ -23,6 +23,7 @@ from typing import Final
 from zrun.agent.shim.agent_link import AgentLink
 from zrun.agent.shim.child_watch import ChildWatch, kill
 from zrun.agent.shim.console_link import ConsoleLink
+from zrun.agent.shim.late_output import LateLog
 from zrun.agent.shim.lock import LockWaiter, ShimLock
 from zrun.agent.shim.messages import (
     SNAPSHOT_WRITER,
@@ -122,7 +123,7 @@ class Shim:
         self._stalled_s = 0.0
         """How long the agent was unresponsive, if that is why it counts as gone."""
         self._quit = False
-        self._late_log: str | None = None
+        self._late_log: LateLog | None = None
         """From the latest KillRequest."""
         self._requests: deque[ShimRequest] = deque()
         """The requests that have been read, and wait for their turn."""
@@ -329,7 +330,8 @@ class Shim:
     def _kill(self, request: KillRequest) -> None:
         process_tree = self._process_tree
         assert process_tree is not None
-        self._late_log = request.get("late_log")
+        path = request.get("late_log")
+        self._late_log = None if path is None else LateLog(path, request.get("secret_forms", []))
         if self._late_log is None:
             process_tree.spared_strays = None
         else:

@@ -102,13 +102,15 @@ class KillRequest(TypedDict):
     and the reply names those that have not.
 
     With `late_log`, the job has succeeded so far, and the strays are left running instead. That lasts until a kill
-    without it, or the next attempt. Their output goes to the console, or without one to this file.
+    without it, or the next attempt. Their output goes to the console, or without one to this file, with a
+    mask in place of each of `secret_forms`.
     """
 
     do: Literal["kill"]
     id: int
     name_strays: NotRequired[bool]
     late_log: NotRequired[str | None]
+    secret_forms: NotRequired[list[str]]
 
 
 class LeaseRequest(TypedDict):

@@ -258,7 +258,7 @@ class OutputRelay:
             for stream in self._streams.values():
                 self._copy(stream)
 
-    def close_streams(self, *, announce: bool = True, late_log: str | None = None) -> None:
+    def close_streams(self, *, announce: bool = True, late_log: late_output.LateLog | None = None) -> None:
         """Close all channels. With `late_log`, strays can still write: to the console, or else to that file."""
         self.drain()
         with self._lock:
@@ -272,7 +272,7 @@ class OutputRelay:
             self._streams = {}
             self._loss_reported = False
 
-    def _hand_over(self, stream: _Stream, log: str) -> None:
+    def _hand_over(self, stream: _Stream, log: late_output.LateLog) -> None:
         console_stream = self._link.streams[stream.source.stream] if self._link.streams else None
         try:
             reader = stream.open_reader()

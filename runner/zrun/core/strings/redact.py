@@ -102,7 +102,7 @@ class Redactor:
                 parts.update(line for line in lines if len(line) >= LONG_LINE)
             for part in parts:
                 forms |= {form for form in _spellings_of(part) if len(form) >= SHORTEST}
-        self._forms = sorted(forms, key=len, reverse=True)
+        self.forms = sorted(forms, key=len, reverse=True)
         self.active = bool(forms)
         """Whether there are any secrets."""
 
@@ -112,10 +112,10 @@ class Redactor:
 
     def finds_secret_in(self, text: str) -> bool:
         """Whether `text` contains a secret."""
-        return any(form in text for form in self._forms)
+        return any(form in text for form in self.forms)
 
     def text(self, text: str) -> str:
-        for form in self._forms:
+        for form in self.forms:
             if form in text:
                 text = text.replace(form, MASK)
         return text
@@ -123,7 +123,7 @@ class Redactor:
     def redact_truncated(self, text: str) -> str:
         """Redact truncated text, including the start of a secret at its end."""
         text = self.text(text)
-        for form in self._forms:
+        for form in self.forms:
             # Try each prefix of the secret, the longest first.
             for size in range(min(len(form) - 1, len(text)), SHORTEST - 1, -1):
                 if text.endswith(form[:size]):
@@ -138,7 +138,7 @@ class Redactor:
 
     def _without_end_of_secret(self, text: str) -> str:
         """Mask the beginning of `text` if it is the end of a secret."""
-        for form in self._forms:
+        for form in self.forms:
             for size in range(min(len(form) - 1, len(text)), SHORTEST - 1, -1):
                 if text.startswith(form[-size:]):
                     return MASK + text[size:]
@@ -146,11 +146,11 @@ class Redactor:
 
     def value(self, value: Any) -> Any:
         """A copy with every string inside (keys too) redacted; the same object if there is nothing to hide."""
-        return map_leaves(value, str, self.text, keys=True) if self._forms else value
+        return map_leaves(value, str, self.text, keys=True) if self.forms else value
 
     def file(self, path: Path) -> None:
         """Redact a small text file in place, if it exists. It must have no other writers. Raises OSError."""
-        if not self._forms or not path.exists():
+        if not self.forms or not path.exists():
             return
         text = path.read_text("utf-8", "backslashreplace")
         clean = self.text(text)
