@@ -308,3 +308,8 @@ def test_no_text_of_an_incident_or_a_verdict_is_longer_than_4000_characters_and_
 def test_a_failure_after_the_last_step_leaves_that_step_completed(completed, shown):
     play = fails(running(), 1, raised(0, step=100, completed_step=completed), step=99)
     assert verdict_view(play.job)["attempts"][0]["completed_step"] == shown
+
+
+def test_a_job_without_a_node_shows_the_patience_that_it_will_get() -> None:
+    play = running()
+    assert job_view(play.job, play.now, {})["patience_s"] == 600

@@ -102,7 +102,7 @@ def job_view(
         "steps_per_s": None,
         "stall": None,
         "limits": {limit.name: f"{format_seconds(limit.seconds)} ({limit.source})" for limit in limits},
-        "patience_s": patience_s(job, own_code=bool(nodes)),  # without a node, no code of the script runs
+        "patience_s": patience_s(job, own_code=bool(nodes) or not job.has_ended),  # an ended job runs no code
         "last_pause_s": None if job.last_pause_s is None else round(job.last_pause_s, 1),
         "submitted_at_s": round(job.submitted_at, 3),
         "ended_at_s": None if job.ended_at is None else round(job.ended_at, 3),
