@@ -1,7 +1,9 @@
 """A captured loop stores references to the declared secrets."""
 
+import re
 from types import SimpleNamespace
 
+import pytest
 from tests.support.state.secrets import declare
 
 from zrun.capture.saving import surroundings
@@ -9,6 +11,7 @@ from zrun.capture.variables.graph import Graph
 from zrun.core import env
 from zrun.core.strings.credentials import name_for
 from zrun.restart.models.byte_view import view_of
+from zrun.state.tensors.values import decode, encode
 from zrun.worker.startup.import_record import without_secrets
 
 __all__ = ["declare"]
@@ -39,6 +42,43 @@ def test_a_replaced_credential_takes_the_place_of_the_saved_one(declare):
     declare("first-credential", name_for("hub_token", "first-credential"))
     state = Graph([{"path": "args", "members": {"login": "me:first-credential"}}]).state_dict({})
     assert b"first" not in bytes(view_of(next(iter(state.values()))))
-    declare("second-credential", name_for("hub_token", "second-credential"))
     env.set_or_unset({name_for("hub_token", "first-credential"): None})
+    declare("second-credential", name_for("hub_token", "second-credential"))
     assert Graph.from_state_dict(state)[0].nodes[0]["members"] == {"login": "me:second-credential"}
+
+
+def settings(password):
+    """Only some of the values are the password, although all are or have the first one's word."""
+    named = {"password": password, "url": f"postgresql://admin:{password}@host/admin", "line": f"--password={password}"}
+    return named | {"user": "admin", "label": "admin", "path": "/home/admin/data", "other_password": "admin2"}
+
+
+def through_graph(values):
+    nodes = [{"members": values}, {"keys": [*values, 1], "items": [*values.values(), "admin"]}]
+    state = Graph(nodes).state_dict({})
+
+    def load():
+        attributes, mapping = Graph.from_state_dict(state)[0].nodes
+        assert mapping["items"] == [*attributes["members"].values(), "admin"]
+        return attributes["members"]
+
+    return bytes(view_of(next(iter(state.values())))).decode(), load
+
+
+def through_encoding(values):
+    stored = encode(values, "config")
+    return str(stored), lambda: decode(stored, {}.__getitem__)
+
+
+@pytest.mark.parametrize("save", [through_graph, through_encoding])
+@pytest.mark.parametrize("new_password", ["admin", "changed"])
+def test_a_short_password_is_replaced_only_where_it_is_one(declare, save, new_password):
+    name = name_for("db-password", "admin")
+    declare("admin", name, is_redacted=False)
+    stored, load = save(settings("admin"))
+    assert all(value in stored for value in settings(f"(secret:{name})").values())
+    assert not re.search(r"password.: ?.admin\b|:admin@|=admin", stored)
+
+    env.set_or_unset({name: None})
+    declare(new_password, name_for("db-password", new_password), is_redacted=False)
+    assert load() == settings(new_password)

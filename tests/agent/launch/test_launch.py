@@ -190,3 +190,10 @@ def test_the_submitters_nccl_variables_win_and_no_deprecated_one_is_set(tmp_path
         spec, PLAN, where(tmp_path), {"TORCH_NCCL_DEBUG_INFO_TEMP_FILE": "/dumps/"}, {}
     )
     assert "TORCH_FR_DUMP_TEMP_FILE" not in got, "torch would prefer it"
+
+
+def test_a_rank_gets_a_short_password_but_does_not_search_for_it(tmp_path):
+    spec = JobSpec(name="toy", run=["x.py", "--password", "admin"])
+    got, _ = rank_environment.environment(spec, PLAN, where(tmp_path), {}, {})
+    assert got["ZRUN_CREDENTIAL_PASSWORD_8C6976E5"] == "admin"
+    assert "ZRUN_CREDENTIAL" not in got["ZRUN_SETTINGS"]

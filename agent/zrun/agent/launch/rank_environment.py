@@ -28,6 +28,7 @@ from zrun.core.split_runs import locate_for_writing
 from zrun.core.strings.credentials import PREFIX as CREDENTIAL_PREFIX
 from zrun.spec.copied_job import copy_variables
 from zrun.spec.job import JobSpec, Torchrun
+from zrun.spec.secret_values import hide_credentials
 from zrun.wire.order import LaunchPlan
 
 _NCCL_ERRORS: Final = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
@@ -60,7 +61,8 @@ def environment(
     # `asked` keeps MPI's tuning options, such as OMPI_MCA_*, because the job has set them explicitly.
     job_variables, dropped_from_spec = env.without_launcher_variables(spec.env, asked=True)
     credentials = {name: value for name, value in secrets.items() if name.startswith(CREDENTIAL_PREFIX)}
-    variables |= {**job_variables, **env.without_zrun_variables(secrets), **credentials}
+    # `secrets` lacks the credentials that may be ordinary words.
+    variables |= {**job_variables, **env.without_zrun_variables(secrets), **hide_credentials(spec)[1], **credentials}
 
     _configure_python(variables, spec, job_sets_path="PYTHONPATH" in job_variables)
     variables |= copy_variables(spec, variables)

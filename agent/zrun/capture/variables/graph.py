@@ -31,7 +31,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.ipc.rank_secrets import declared_secrets, hide_in_state, reveal_in_state
+from zrun.core.ipc.rank_secrets import declared_secrets, given_credentials, hide_in_state, reveal_in_state
 from zrun.core.strings.text import map_leaves
 from zrun.restart.models.byte_view import view_of
 
@@ -63,7 +63,9 @@ class Graph:
         fields = {"nodes": self.nodes, "scopes": self.scopes, "classes": self.classes, "modules": self.modules}
         fields["facts"] = facts
         # The job's secrets must not reach a checkpoint. `from_state_dict` puts them back.
-        stored = map_leaves(fields, str, hide_in_state) if declared_secrets() else fields
+        if given_credentials():
+            fields["nodes"] = list(map(_hide_named_values, self.nodes))
+        stored = map_leaves(fields, str, hide_in_state) if declared_secrets() or given_credentials() else fields
         text = bytearray(json.dumps(stored, separators=(",", ":")).encode())
         text += b" " * (-len(text) % _BLOCK)
         return {f"text-{len(text)}": torch.frombuffer(text, dtype=torch.uint8), "memory": self.tensors}
@@ -109,3 +111,17 @@ def is_clock(reference: Any) -> bool:
 def child_path(node: Node, key: Any, *, is_member: bool) -> str:
     """Return the path of an attribute, or of the item with this encoded key."""
     return f"{node['path']}.{key}" if is_member else f"{node['path']}[{key}]"
+
+
+def _hide_named_values(node: Node) -> Node:
+    """Return a copy without the credentials that only their attribute's name or their key shows to be such."""
+
+    def hide(name: Any, value: Any) -> Any:
+        return hide_in_state(value, name) if isinstance(name, str) and isinstance(value, str) else value
+
+    hidden = dict(node)
+    if "members" in node:
+        hidden["members"] = {name: hide(name, value) for name, value in node["members"].items()}
+    if "keys" in node:
+        hidden["items"] = list(map(hide, node["keys"], node["items"]))
+    return hidden

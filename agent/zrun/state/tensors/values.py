@@ -40,7 +40,7 @@ def encode(value: Any, where: str, tensors: dict[str, torch.Tensor] | None = Non
         return _add_tensor(value, where, tensors)
     if kind is str:
         # This replaces the job's declared secrets with references, which `reveal_in_state` resolves.
-        return hide_in_state(value)
+        return hide_in_state(value, where.rpartition("/")[2])
     if is_dead_proxy(value):
         raise CheckpointError(f"{where} is a weak proxy whose object is gone")
     if isinstance(value, float) and (kind is float or kind.__module__ == "numpy"):

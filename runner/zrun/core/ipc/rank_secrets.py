@@ -2,6 +2,9 @@
 
 A string in the script's state may contain one, such as a URL with a token. A rank replaces the value with a reference
 when it saves the string, and puts the current value back when it loads it (see core/strings/secret_references.py).
+
+A credential that may be an ordinary word, such as `admin`, is replaced only where a command would show it to be one:
+under the name of a password, or in a URL.
 """
 
 from functools import cache
@@ -10,7 +13,9 @@ from typing import Final
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
 from zrun.core.strings.secret_references import (
+    CREDENTIAL_PREFIX,
     has_reference,
+    reference_to,
     replace_secrets_with_references,
     resolve_secret_references,
 )
@@ -25,12 +30,27 @@ def declared_secrets() -> dict[str, str]:
     return env.select(RankSettings.from_json(env.get(env.SETTINGS)).secrets)
 
 
-def hide_in_state(text: str) -> str:
-    if not (secrets := declared_secrets()):
+@cache
+def given_credentials() -> dict[str, str]:
+    """Return all credentials of the job's command by name, including those that are too plain to search for."""
+    return {name: value for name, value in env.snapshot().items() if name.startswith(CREDENTIAL_PREFIX)}
+
+
+def hide_in_state(text: str, key: str = "") -> str:
+    """`key` is the name of the attribute or the dict's key that has the text."""
+    if secrets := declared_secrets():
+        text = replace_secrets_with_references(
+            text, {name: value for name, value in secrets.items() if len(value) >= _SHORTEST_IN_STATE}
+        )
+    given = given_credentials()
+    if not given or not any(value in text for value in given.values()):
         return text
-    return replace_secrets_with_references(
-        text, {name: value for name, value in secrets.items() if len(value) >= _SHORTEST_IN_STATE}
-    )
+    from zrun.core.strings import credentials
+
+    recognized: dict[str, str] = {}
+    hidden = credentials.hide_in_text(text, recognized, key)
+    references = {value: reference_to(name) for name, value in given.items()}
+    return credentials.reveal(hidden, {name: references.get(value, value) for name, value in recognized.items()})
 
 
 def reveal_in_state(text: str) -> str:
@@ -40,11 +60,7 @@ def reveal_in_state(text: str) -> str:
     from zrun.core.strings import credentials  # most ranks never need its patterns
 
     # A credential's name has its value's digest. If the job has been given a new value, only the label is the same.
-    by_label = {
-        credentials.label_of(name): value
-        for name, value in declared_secrets().items()
-        if name.startswith(credentials.PREFIX)
-    }
+    by_label = {credentials.label_of(name): value for name, value in given_credentials().items()}
     replaced = {
         name: by_label[label]
         for name in credentials.REFERENCE.findall(text)

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from zrun.core.strings.redact import MASK, SHORTEST
-from zrun.core.strings.secret_references import has_reference, reference_to
+from zrun.core.strings.secret_references import CREDENTIAL_PREFIX, has_reference, reference_to
 
-PREFIX: Final = "ZRUN_CREDENTIAL_"
+PREFIX: Final = CREDENTIAL_PREFIX
 REFERENCE: Final = re.compile(rf"\(secret:({PREFIX}\w+)\)")
 
 _NAME: Final = re.compile(

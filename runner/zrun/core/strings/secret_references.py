@@ -10,6 +10,8 @@ from typing import Final
 
 from zrun.core.strings.redact import SHORTEST
 
+CREDENTIAL_PREFIX: Final = "ZRUN_CREDENTIAL_"
+"""Begins the name of a value that the job has not declared; see credentials.py."""
 _REFERENCE: Final = re.compile(r"\(secret:(\w+)\)")
 
 
