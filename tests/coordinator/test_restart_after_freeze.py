@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from tests.coordinator.test_goodput import Run
 from tests.simulation.shared import SimulatedCluster, rows
+from tests.support.coordinator.simulated_run import Run
 
 from zrun.core.ipc.rows import pack_rows, unpack_rows
 from zrun.wire.order import End

@@ -196,4 +196,4 @@ def test_a_rank_gets_a_short_password_but_does_not_search_for_it(tmp_path):
     spec = JobSpec(name="toy", run=["x.py", "--password", "admin"])
     got, _ = rank_environment.environment(spec, PLAN, where(tmp_path), {}, {})
     assert got["ZRUN_CREDENTIAL_PASSWORD_8C6976E5"] == "admin"
-    assert "ZRUN_CREDENTIAL" not in got["ZRUN_SETTINGS"]
+    assert "ZRUN_CREDENTIAL" not in got[env.SETTINGS]
