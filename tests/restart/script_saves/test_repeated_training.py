@@ -4,6 +4,7 @@ import os
 import shutil
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,7 +17,7 @@ from zrun.formats.script_saves import kept_files, originals
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.restart_undo import undo_restart
 from zrun.restart.script_saves import hooks
-from zrun.restart.verify import results
+from zrun.restart.verify import live_objects, results
 from zrun.watch.errors import report
 from zrun.watch.script_hooks import script_hooks_of
 from zrun.watch.steps.framework import framework_steps_of
@@ -87,15 +88,19 @@ def test_a_script_that_has_only_exported_weights_is_not_started_again(begin):
 
 
 @pytest.mark.parametrize("has_optimizer", [False, True])
-def test_the_same_holds_for_a_save_after_a_frameworks_loop(begin, has_optimizer):
+def test_the_same_holds_for_a_save_after_a_frameworks_loop(begin, has_optimizer, monkeypatch):
     attempt = begin(1)
+    monkeypatch.setattr(live_objects, "optimizers", search := Mock(wraps=live_objects.optimizers))
     attempt.optimizers = [torch.optim.Adam(attempt.model.parameters())]
     steps = framework_steps_of(attempt.rank)
     steps.on_train_begin(0, 5)
     attempt.train(5)
     steps.on_step_end(5)
     steps.on_train_end()
-    attempt.save_all() if has_optimizer else attempt.save()
+    save = attempt.save_all if has_optimizer else attempt.save
+    save("other.pt")
+    save()
+    assert search.call_count == 1
     with nullcontext() if has_optimizer else pytest.raises(ResumeRiskError, match="no save has the optimizer's state"):
         prepare(begin(2, late_error=[1, 5]))
 

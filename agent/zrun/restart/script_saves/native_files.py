@@ -185,11 +185,28 @@ def _report_save(tracker: Tracker, value: object, file: object, examine: _Examin
     tracker.report(FileEvent(Operation.WRITE, path, kind=kind, state_parts=state_parts))
 
 
+class _FinishedTraining:
+    """What a framework has trained, once it has left its loop. The search is slow, so each training gets one."""
+
+    def __init__(self, rank: RankContext) -> None:
+        self._training = training_of(rank)
+        self._step: int | None = None
+        self._trained: contents.Trained | None = None
+
+    def describe(self) -> contents.Trained | None:
+        if self._step != self._training.step:
+            self._step = self._training.step
+            self._trained = contents.describe_trained(live_objects.optimizers())
+        return self._trained
+
+
 def _find_state_parts(tracker: Tracker, value: object, examine: _Examine) -> Holds | None:
     """Return whether the value has weights, an optimizer's state or both, or None if zrun knows no optimizer."""
     optimizers = optimizer_steps_of(tracker.rank).once_per_step_optimizers()
     if not optimizers and framework_steps_of(tracker.rank).has_begun and not training_of(tracker.rank).uses_framework:
-        optimizers = live_objects.optimizers()  # a framework has left its loop, whose steps it has counted itself
+        trained = tracker.rank.part(_FinishedTraining).describe()
+        # An engine's optimizer may have other shapes than the weights, so the contents stay unknown if none is found.
+        return None if trained is None else examine(value, trained) or None
     trained = contents.describe_trained(optimizers)
     return None if trained is None else examine(value, trained)
 
