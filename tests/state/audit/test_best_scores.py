@@ -72,6 +72,10 @@ SOUND = {
         INFINITE,
         "if error > best + 9:\n    continue\nbest = min(best, error)\nsave('last.pt', error)",
     ),
+    "no step after a spike": (
+        "previous = float('inf')",
+        "if error > 9 * previous:\n    continue\nprevious = error\noptimizer.step()\nsave('last.pt', error)",
+    ),
     "a new file": (INFINITE, "if error < best:\n    best = error\n    save(f'best-{epoch}.pt', error)"),
     "a note": (INFINITE, "if error < best:\n    best = error\n    save('best.txt', error)"),
     "counter": ("count = 0", "count += 1\nif count < epoch + 9:\n    save('last.pt', error)"),

@@ -55,6 +55,8 @@ class FileUses(ast.NodeVisitor):
             if not isinstance(statement, ast.If) or not exits_early(statement):
                 continue
             rest = block[index + 1 :]
+            if any(map(_trains, rest)):  # it skips a step, as for a loss far above the previous one
+                continue
             replaced: set[Symbol] = set()
             for assignment in (later for later in rest if isinstance(later, ast.Assign)):
                 targets = set[Symbol]().union(*map(self._symbols_in, assignment.targets))
@@ -186,6 +188,11 @@ class FileUses(ast.NodeVisitor):
 
 def exits_early(node: ast.If) -> bool:
     return isinstance(node.body[-1], (ast.Return, ast.Continue))
+
+
+def _trains(statement: ast.stmt) -> bool:
+    methods = (node.func for node in ast.walk(statement) if isinstance(node, ast.Call))
+    return any(isinstance(method, ast.Attribute) and method.attr in {"backward", "step"} for method in methods)
 
 
 def _lines_of(block: list[ast.stmt]) -> range:
