@@ -54,7 +54,7 @@ def test_packages_have_no_catch_all_modules() -> None:
 def test_the_environment_is_touched_in_one_file_only() -> None:
     users = {str(p.relative_to(ROOT)) for p in SOURCES if "os.environ" in p.read_text() or "getenv" in p.read_text()}
     before_zrun_is_importable = {
-        f"runner/zrun/entry/{site}/sitecustomize.py" for site in ("site", "upload-site", "copy-site")
+        f"runner/zrun/entry/{site}/sitecustomize.py" for site in ("site", "upload-site", "copy_site")
     }
     assert users <= {"runner/zrun/core/env.py", *before_zrun_is_importable}
 

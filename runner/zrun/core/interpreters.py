@@ -14,7 +14,7 @@ from typing import Final
 
 ENTRY: Final = Path(__file__).absolute().parents[1] / "entry"
 """The folder of the start-up files. Its `__init__.py` lists them."""
-COPY_SITE: Final = ENTRY / "copy-site"
+COPY_SITE: Final = ENTRY / "copy_site"
 """The PYTHONPATH entry of a job that runs in a copy of its project."""
 RANK_PATH: Final = ENTRY / "rank-path"
 """With this folder on its path, any interpreter can import zrun."""

@@ -4,6 +4,6 @@ Each folder is an entry for PYTHONPATH, which core/interpreters.py names. No mod
 
     site/          notices a launcher below a command; core/command/injection.py preloads its C library
     upload-site/   only keeps zrun's files out of the uploads of a rank's subprocess
-    copy-site/     leads the search path into a job's copy of its project
+    copy_site/     leads the search path into a job's copy of its project
     rank-path/     provides the package `zrun`, and the script that stands in for a launcher
 """
