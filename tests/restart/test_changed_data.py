@@ -9,6 +9,8 @@ import torch
 from tests.restart.edited_jobs import in_shell, job, make, use
 from tests.worker.hooked import install
 
+from zrun.formats.inputs import record
+from zrun.formats.inputs.comparison import find_changes_of_first_node
 from zrun.restart.inputs import callers, data_sets, hooks, recorder
 
 __all__ = ["install", "job"]
@@ -159,3 +161,35 @@ def test_a_worker_does_not_look_at_the_stack_for_a_known_data_set(job, games, mo
     use("vocabulary.json")
     job.edit("vocabulary.json")
     job.stops("vocabulary.json was edited")
+
+
+@pytest.mark.parametrize("content", [SMALL, b"a"], ids=["binary", "text"])
+def test_nodes_may_hold_different_shards_under_one_path(job, content):
+    def go_to(node):
+        job.outside()
+        in_shell(f"ln -sf disk-{node}/shard.bin shard.bin")
+
+    for node in "abc":
+        write(job, f"disk-{node}/shard.bin", content.replace(b"a", node.encode()))
+    for place, node in enumerate("ab"):
+        go_to(node)
+        job.start(node=node, place=place)
+        read_all(["shard.bin"])
+    job.restarts(node="b", place=0)
+    read_all(["shard.bin"])
+    go_to("c")
+    job.restarts(3, node="c", place=0)
+
+    job.outside()
+    entries = record.read_all(job.root / "run", for_launch=True)
+    assert find_changes_of_first_node(job.root / "run", entries, has_late=False).edited == []
+    job.stops("shard.bin was edited", 4, node="b", place=1)
+
+
+def test_data_that_only_the_second_node_reads_counts_too(job):
+    write(job, "shard-1.bin", SMALL)
+    job.start()
+    job.start(node="b", place=1)
+    read_all(["shard-1.bin"])
+    write(job, "shard-1.bin", SMALL.replace(b"a", b"b"))
+    job.stops("shard-1.bin was edited", node="c", place=1)

@@ -8,6 +8,8 @@ import shutil
 import tarfile
 import time
 import zipfile
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,10 +19,11 @@ from tests.worker.hooked import install
 from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.hooks import audit_events
 from zrun.core.run_dir import RunFolder
-from zrun.formats.inputs import contents, meaning, record
+from zrun.formats.inputs import contents, meaning, other_writers, record
 from zrun.formats.inputs.comparison import InputChanges
 from zrun.formats.inputs.versions import digest_of
 from zrun.restart.inputs import hooks
+from zrun.restart.inputs.recorder import InputRecorder, ProcessOrigin
 
 __all__ = ["install", "job"]
 
@@ -475,3 +478,62 @@ def test_a_strict_job_takes_an_edit_with_a_warning_if_the_user_resumes_it(job):
     job.start(2, requested=2, strict=True)
     assert job.reported_edits == []
     assert "train.py was edited" in job.warnings[0]
+
+
+def run_sibling(job, script, name):
+    """Another run beside the job's rewrites the file."""
+    job.outside()
+    time.sleep(0.02)  # a file's time is coarser than the clock
+    (folder := job.root / "sibling/node-a").mkdir(parents=True)
+    recorder = InputRecorder(ProcessOrigin(str(folder), 0, 1, 1, 0), hooks.select_inputs([script]))
+    recorder.note_read(script)
+    recorder.note_written(name, is_set_up=False)
+    job.edit(name, "RATE = 3\n")
+    time.sleep(0.02)
+
+
+@pytest.mark.parametrize(
+    ("script", "name", "is_edit"),
+    [("train.py", "scores.json", False), ("prepare.py", "scores.json", True), ("train.py", "model.py", True)],
+)
+def test_a_table_that_another_run_of_the_script_rewrites_is_no_edit(job, script, name, is_edit):
+    make(script, name)
+    job.start()
+    use(name)
+    run_sibling(job, script, name)
+    job.stops(f"{name} was edited") if is_edit else job.restarts()
+    assert any(name in warning for warning in job.warnings) != is_edit
+
+
+def test_settings_that_an_earlier_run_has_written_can_be_edited(job):
+    run_sibling(job, "train.py", "settings.yaml")
+    job.start()
+    use("settings.yaml")
+    job.edit("settings.yaml")
+    job.stops("settings.yaml was edited")
+
+
+@pytest.mark.parametrize("requested", [1, 2], ids=["replaced pod", "requeue"])
+@pytest.mark.parametrize(
+    ("name", "events", "is_edit"),
+    [
+        ("settings.yaml", "job pod change container", False),
+        ("model.py", "job pod change container", True),
+        ("settings.yaml", "job change pod container", True),
+        ("settings.yaml", "job pod container change", True),
+        ("settings.yaml", "pod job change container", True),
+    ],
+)
+def test_what_the_init_container_of_a_new_pod_has_written_is_no_edit(job, monkeypatch, requested, name, events, is_edit):
+    monkeypatch.setattr(other_writers, "HOSTNAME_FILE", job.root / "hostname")
+    actions = {
+        "job": lambda: (job.start(), use(name), job.outside()),
+        "pod": other_writers.HOSTNAME_FILE.touch,
+        "change": lambda: job.edit(name),
+        "container": lambda: monkeypatch.setattr(other_writers, "_find_container_start", partial(float, time.time())),
+    }
+    for event in events.split():
+        actions[event]()
+        time.sleep(0.02)  # a file's time is coarser than the clock
+    with pytest.raises(ResumeRiskError, match=f"{name} was edited") if is_edit else nullcontext():
+        requeue(job, 2, requested=requested, node="b").check_before_resume()

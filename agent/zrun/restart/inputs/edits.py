@@ -64,6 +64,9 @@ class Edits:
             return
         if self.changes.unreadable:
             rank.warn(f"zrun could not read {format_list(self.changes.unreadable, 3)} to look for an edit")
+        if self.changes.by_others:
+            files = format_list(self.changes.by_others, 3)
+            rank.warn(f"the job goes on with {files}, which an init container or another run has rewritten")
         if must_be_equal and self.changes.files and rank.is_fatal(FILES_EDITED):
             self._end_job(FILES_EDITED, self.changes, "while the job ran")
 

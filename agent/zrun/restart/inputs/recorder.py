@@ -260,7 +260,7 @@ class InputRecorder:
             made_at = max(status.st_mtime, status.st_ctime) if self.is_below_wrapper else status.st_mtime
             if not is_data:
                 self._add_text(file, content, made_at, is_module=is_module, is_late=is_late)
-            elif self.origin.place == 0 and self.selection.may_be_data(file, content):
+            elif self.selection.may_be_data(file, content):
                 self._add_sample(file, status.st_size, made_at, is_late=is_late)
             return is_data
         return False

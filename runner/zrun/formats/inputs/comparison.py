@@ -4,10 +4,12 @@ Nodes may have files of their own under one path, so a node answers for the inpu
 those of the node whose place it takes. A file that cannot be read is no edit.
 """
 
+import math
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
@@ -15,7 +17,7 @@ from typing import Final
 from zrun.core.storage import reads
 from zrun.core.strings.commands import quote_command
 from zrun.core.strings.formatting import format_list
-from zrun.formats.inputs import record, versions
+from zrun.formats.inputs import other_writers, record, versions
 from zrun.formats.inputs.contents import KeptContents
 from zrun.formats.inputs.record import Entry
 from zrun.formats.inputs.versions import InputVersion
@@ -29,6 +31,8 @@ class InputChanges:
     edited: list[str] = field(default_factory=list)
     deleted: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
+    by_others: list[str] = field(default_factory=list)
+    """The changes that are no edits, because an init container or another run of the script has made them."""
     written: set[str] = field(default_factory=set)
     """The files that the job has written, which were not compared."""
 
@@ -65,8 +69,11 @@ def find_changes(
     places = set()
     ignored = set()
     write_backs: dict[str, list[Entry]] = {}
+    starts: dict[int, float] = {}
     for entry in entries:
-        if entry["event"] == record.READ and entry["requested"] == requested:
+        if entry["event"] == record.STARTED and entry["requested"] == requested:
+            starts.setdefault(entry["attempt"], entry["at"])
+        elif entry["event"] == record.READ and entry["requested"] == requested:
             if has_late or not entry.get("is_late"):
                 readings.setdefault(entry["file"], []).append(entry)
             places.add(entry["place"])
@@ -74,6 +81,14 @@ def find_changes(
             ignored.add(entry["file"])
         elif entry["event"] in (record.WRITING, record.WROTE) and entry["requested"] == requested:
             write_backs.setdefault(entry["file"], []).append(entry)
+
+    began_at = min(starts.values(), default=math.inf)
+    list_shared = cache(partial(other_writers.list_written_by_siblings, run_dir, began_at))
+
+    def is_by_others(file: str, last: Entry) -> bool:
+        if other_writers.is_of_init_container(file, starts.get(last["attempt"], math.inf)):
+            return True
+        return not last.get("blocks") and file not in write_backs and file in list_shared()
 
     changes = InputChanges(written=written)
     for file, of_file in sorted(readings.items()):
@@ -93,17 +108,33 @@ def find_changes(
             changes.unreadable.append(file)
         else:
             if is_edited and os.path.realpath(file) not in written:
-                changes.edited.append(file)
+                is_edit = file.endswith(".py") or not is_by_others(file, of_file[-1])
+                (changes.edited if is_edit else changes.by_others).append(file)
     return changes
 
 
 def find_changes_of_first_node(run_dir: Path, entries: Sequence[Entry], *, has_late: bool) -> InputChanges:
-    """Compare the files on this machine with those that the job's first node has last read."""
+    """Compare the files on this machine with those that the job's first node has last read, and all nodes share."""
     readings = [entry for entry in entries if entry["event"] == record.READ and entry["place"] == 0]
     if not readings:
         return InputChanges()
     last = readings[-1]
-    return find_changes(run_dir, entries, last["requested"], node=last["node"], place=0, has_late=has_late)
+    changes = find_changes(run_dir, entries, last["requested"], node=last["node"], place=0, has_late=has_late)
+    if changes.edited:
+        with suppress(OSError):  # a launch's `entries` lack the readings of the other nodes
+            stored = (entry for entry in record.read_all(run_dir) if entry["requested"] == last["requested"])
+            per_node = _list_per_node(stored)
+            changes.edited = [file for file in changes.edited if file not in per_node]
+    return changes
+
+
+def _list_per_node(entries: Iterable[Entry]) -> set[str]:
+    """Return the files of which the nodes of one attempt have first read different versions, such as local shards."""
+    digests: dict[tuple[str, int], dict[str, str]] = {}
+    for entry in entries:
+        if entry["event"] == record.READ:
+            digests.setdefault((entry["file"], entry["attempt"]), {}).setdefault(entry["node"], entry["digest"])
+    return {file for (file, _), by_node in digests.items() if len(set(by_node.values())) > 1}
 
 
 def list_untrained(entries: Sequence[Entry]) -> set[int]:
@@ -140,11 +171,10 @@ def _choose_versions(readings: Sequence[Entry], node: str, place: int, places: s
         }
 
     readers = {entry["place"] for entry in readings}
-    if place not in readers and readers != places:
+    if (place not in readers and readers != places) or _list_per_node(readings):
         return set()
     last_attempt = max(entry["attempt"] for entry in by_node.values())
-    latest = {InputVersion.of(entry) for entry in by_node.values() if entry["attempt"] == last_attempt}
-    return latest if len(latest) == 1 else set()  # otherwise each node has its own
+    return {InputVersion.of(entry) for entry in by_node.values() if entry["attempt"] == last_attempt}
 
 
 def _add_written_versions(read: set[InputVersion], write_backs: Sequence[Entry]) -> set[InputVersion]:

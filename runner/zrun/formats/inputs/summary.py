@@ -27,6 +27,7 @@ class NamedFiles:
     as_read: dict[str, str | None] = field(default_factory=dict)
     """The samples from when a rank first opened the files after that launch."""
     written: set[str] = field(default_factory=set)
+    """Those that the job writes, or of which each node has its own."""
 
 
 @dataclass(slots=True)
@@ -86,7 +87,8 @@ def _summarize_named_files(entries: list[Entry]) -> NamedFiles:
     named.written = {entry["key"] for entry in entries if entry["event"] == record.OVERWRITTEN}
     readings = [entry for entry in entries if entry["event"] == record.SAMPLED and entry["launch"] == named.launch]
     for entry in sorted(readings, key=itemgetter("at")):
-        named.as_read.setdefault(entry["key"], entry["sample"])
+        if named.as_read.setdefault(entry["key"], entry["sample"]) != entry["sample"]:
+            named.written.add(entry["key"])
     return named
 
 
