@@ -6,11 +6,14 @@ import shutil
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from msgspec.structs import replace
 
+from zrun.client import slurm_record
 from zrun.core.errors import UsageError
 from zrun.formats.inputs import record
 from zrun.formats.inputs.comparison import is_just_written
@@ -20,6 +23,7 @@ from zrun.launch import runs
 from zrun.launch.job_file import JobFile
 from zrun.launch.repeats import changed_inputs
 from zrun.launch.same_command import Command
+from zrun.launch.start import cluster
 from zrun.launch.start.continued import list_lasting_changes, note_allowed_code
 from zrun.launch.supervisor import slurm_job
 from zrun.launch.supervisor.slurm_job import SlurmJob
@@ -266,3 +270,29 @@ def test_a_new_container_may_write_files_before_its_command(project, monkeypatch
         project.launch(JobFile)
         assert is_written_by_command(project, "hostfile") == is_new
         assert not is_written_by_command(project, "data.bin")
+
+
+@pytest.mark.parametrize("is_in_queue", [False, True])
+def test_a_submission_accepts_no_edit_that_is_made_in_the_queue(project, is_in_queue):
+    project.launch(JobFile)
+    script = read_as_rank(project, "train.py", b"SIGN = -1")
+    actions = [lambda: script.write_text("SIGN = 1"), slurm_record.locate(project.folder).touch]
+    for action in reversed(actions) if is_in_queue else actions:
+        action()
+        time.sleep(0.02)  # a file's time is coarser than the clock
+    submitted = changed_inputs.RunChoice(project.folder, "", is_submitted=True)
+    choice = changed_inputs.check(submitted, project.spec, time.time(), is_asked=True, is_by_slurm=False)
+    assert choice.is_requeue == is_in_queue
+
+
+@pytest.mark.parametrize(("resume", "attach", "asks"), [(None, False, True), ("", False, False), (None, True, False)])
+def test_a_standing_cluster_asks_about_a_repeated_job_file_too(project, monkeypatch, resume, attach, asks):
+    project.launch(JobFile)
+    read_as_rank(project, "train.py", b"SIGN = -1").write_text("SIGN = 1")
+    client = MagicMock()
+    run = {"name": "train", "job": project.folder.job, "state": "PREEMPTED", "run_dir": project.folder.root}
+    client.jobs.return_value = [run]
+    monkeypatch.setattr(cluster, "connect", lambda *_, **__: nullcontext(client))
+    with pytest.raises(UsageError, match=r"train\.py was edited") if asks else nullcontext():
+        cluster.submit_run(JobFile(project.runs, project.spec, resume=resume), "cluster", attach=attach, once="")
+    assert client.send_command.called != asks

@@ -12,6 +12,7 @@ from tests.worker.hooked import install
 from zrun.formats.inputs import record
 from zrun.formats.inputs.comparison import find_changes_of_first_node
 from zrun.restart.inputs import callers, data_sets, hooks, recorder
+from zrun.restart.script_saves import contents, native_files
 
 __all__ = ["install", "job"]
 
@@ -49,11 +50,33 @@ def test_replaced_data_stops_the_restart_but_more_or_none_does_not(job, content,
 def test_a_checkpoint_or_a_cache_is_no_input(job, name):
     write(job, name, SMALL)
     if name.endswith(".tar"):
-        torch.save({"step": 1}, name)
+        torch.save({"model": torch.nn.Linear(1, 1).state_dict()}, name)
     job.start(1, name)
     read_all([name])
     write(job, name, b"\0other")
     job.restarts()
+
+
+@pytest.mark.parametrize("rows", [4, 1 << 19], ids=["small", "large"])
+@pytest.mark.parametrize(
+    ("name", "key", "writer", "is_edit"),
+    [
+        ("data.pt", "x", "user", True),
+        ("scheduler.pt", "x", "job", False),
+        ("teacher.pt", "head.weight", "user", False),
+        ("checkpoint-5/scheduler.pt", "x", "user", False),
+    ],
+)
+def test_a_file_of_torch_save_without_weights_is_data_unless_the_job_saves_it(job, rows, name, key, writer, is_edit):
+    Path(name).parent.mkdir(exist_ok=True)
+    torch.save({key: torch.zeros(rows)}, name)
+    job.start()
+    torch.load(name)
+    if writer == "job":
+        native_files._save(("obj", "f"), contents.contents_of, torch.save, {key: torch.ones(rows)}, name)
+    else:
+        torch.save({key: torch.ones(rows)}, name)
+    job.stops(f"{name} was edited") if is_edit else job.restarts()
 
 
 def test_nor_is_a_file_that_the_job_reads_again_after_a_change(job):

@@ -167,6 +167,13 @@ def finish_write_backs(_at_boundary: bool = True) -> None:
         _listeners[0].recorder.finish_write_backs()
 
 
+def note_saved(file: "str | os.PathLike[str]") -> None:
+    """Call before native code writes a file."""
+    if _listeners:
+        with file_stream.paused():
+            _listeners[0].recorder.note_written(os.fsdecode(file), is_set_up=steps.is_set_up())
+
+
 def writes_to(folder: Path) -> None:
     """Record the output folder of the current training."""
     if _listeners and (notes := _listeners[0].notes):

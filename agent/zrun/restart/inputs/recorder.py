@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from zrun.core.hooks.patches import is_on
 from zrun.formats.inputs import contents, meaning, record, samples
 from zrun.formats.inputs.record import Entry
 from zrun.formats.inputs.versions import digest_of
@@ -24,7 +25,8 @@ from zrun.watch.process import file_stream
 
 _MOST_PROMPT: Final = 100
 """Once a process has this many inputs, its modules are recorded in batches."""
-_BEGINNING_BYTES: Final = 512
+_BEGINNING_BYTES: Final = 1 << 16
+"""A file of `torch.save` begins with the names of its tensors."""
 _MOST_UNREAD: Final = 1000
 """The limit for files that this process writes although no process of its node has read them."""
 _MOST_COPIES: Final = 10_000
@@ -172,6 +174,11 @@ class InputRecorder:
         """Whether this is a rank's child, which reads data, and hardly any settings."""
         return self.origin.rank is None and not self.is_below_wrapper
 
+    @property
+    def _sees_saves(self) -> bool:
+        """Whether the job's calls of `torch.save` are noted, which writes in native code."""
+        return not self.is_below_wrapper and is_on("torch-files")
+
     def is_workers_data(self, file: str) -> bool:
         """Unlike `is_data`, this needs no look at the stack, which takes longer than the reading of a small file."""
         is_other = file in self._inputs or file in self.selection.named or file.endswith(".py")
@@ -260,7 +267,7 @@ class InputRecorder:
             made_at = max(status.st_mtime, status.st_ctime) if self.is_below_wrapper else status.st_mtime
             if not is_data:
                 self._add_text(file, content, made_at, is_module=is_module, is_late=is_late)
-            elif self.selection.may_be_data(file, content):
+            elif self.selection.may_be_data(file, content[:_BEGINNING_BYTES], sees_saves=self._sees_saves):
                 self._add_sample(file, status.st_size, made_at, is_late=is_late)
             return is_data
         return False

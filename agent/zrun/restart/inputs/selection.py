@@ -106,10 +106,16 @@ class InputSelection:
         is_hidden = file.rpartition("/")[2].startswith(".") and not file.endswith(".py")
         return is_hidden and file not in self.named and not _ASSIGNMENT.search(content)
 
-    def may_be_data(self, file: str, beginning: bytes) -> bool:
-        """Whether a large or binary file is neither a checkpoint nor a cache, which other processes may rewrite."""
+    def may_be_data(self, file: str, beginning: bytes, *, sees_saves: bool) -> bool:
+        """Whether a large or binary file is neither a checkpoint nor a cache, which other processes may rewrite.
+
+        A file of `torch.save` may be data if it has no weights, and the process `sees_saves` of the job's own.
+        """
         path = Path(file)
-        is_checkpoint = kind_of_name(path) is not Kind.OTHER or b"/data.pkl" in beginning[:_ARCHIVE_HEADER_BYTES]
+        is_checkpoint = kind_of_name(path) is not Kind.OTHER
+        if b"/data.pkl" in beginning[:_ARCHIVE_HEADER_BYTES]:
+            has_such_name = is_named_checkpoint(path) or kind_of_name(path.with_suffix(".pkl")) is not Kind.OTHER
+            is_checkpoint = has_such_name or b"weight" in beginning or not sees_saves
         return not is_checkpoint and "cache" not in f"{path.parent.name}/{path.name}".lower()
 
     def is_of_checkpoint(self, file: str) -> bool:

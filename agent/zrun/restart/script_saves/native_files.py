@@ -19,6 +19,7 @@ from zrun.core.hooks.patches import Patches
 from zrun.core.storage import reads
 from zrun.formats.script_saves import file_types
 from zrun.formats.script_saves.file_types import Holds, Kind
+from zrun.restart.inputs import hooks as input_hooks
 from zrun.restart.script_saves import contents, hooks, room
 from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.restart.script_saves.recording.archives import Archives
@@ -108,6 +109,7 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
     if isinstance(file, str | os.PathLike):
         # If the disk is full, zrun frees the space that it holds there, and the write is repeated.
         write = partial(room.retry_if_disk_full, write, file)
+        input_hooks.note_saved(file)
 
     tracker = hooks.current()
     if tracker is None:

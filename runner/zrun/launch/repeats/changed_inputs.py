@@ -14,6 +14,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
+from zrun.client import slurm_record
 from zrun.client.stored import read_state
 from zrun.core import env
 from zrun.core.errors import UsageError
@@ -99,8 +100,7 @@ def check(
     if folder is None or choice.needs_no_start:
         return choice
     inputs = read_inputs(folder)
-    is_new_container = identify_container() not in ("", inputs.named.container)
-    if (is_by_slurm or is_new_container) and not is_asked:
+    if (is_by_slurm or is_new_container(folder)) and not is_asked:
         choice = replace(choice, is_requeue=True)
     if find_saved_work(folder) in (SavedWork.NONE, SavedWork.IN_LAUNCHES):
         return choice
@@ -116,18 +116,37 @@ def check(
         entries = map_leaves(entries, str, lambda text: in_place_of.get(text, text)) if in_place_of else entries
     replaced = _find_replaced(folder, named, inputs.named, written)
     when = f"since {folder.job} began to train"
+
+    def find_edited() -> list[str]:
+        edited = find_changes_of_first_node(folder.root, entries, has_late=False).edited
+        command_start = _include_batch_script(began)
+        return [file for file in edited if not is_just_written(file, command_start)]
+
+    if choice.is_submitted and not choice.is_requeue and _has_changed_in_queue(folder, find_edited()):
+        choice = replace(choice, is_requeue=True)  # the submission has accepted only the changes before it
     if is_asked or choice.is_requeue or {"code", "data"} & set(spec.allow_changed):
         read = {entry["file"] for entry in entries if entry["event"] == input_record.READ}
         unread = InputChanges([file for file in replaced if file not in read])
         warning = unread.describe(folder.job, when) if unread.files else ""
         return replace(choice, warning=". ".join(filter(None, [choice.warning, warning])))
 
-    edited = find_changes_of_first_node(folder.root, entries, has_late=False).edited
-    command_start = _include_batch_script(began)
-    if files := sorted({*replaced, *(file for file in edited if not is_just_written(file, command_start))}):
+    if files := sorted({*replaced, *find_edited()}):
         hint = "pass --resume to continue that run with the new content, or --fresh for a new run"
         raise UsageError(InputChanges(files).describe(folder.job, when), hint)
     return choice
+
+
+def is_new_container(folder: RunFolder) -> bool:
+    """Whether this process is in another container than the run's latest launch was."""
+    return identify_container() not in ("", read_inputs(folder).named.container)
+
+
+def _has_changed_in_queue(folder: RunFolder, files: Collection[str]) -> bool:
+    """Call in an allocation before it begins the run. Until then, the run's Slurm record is as old as the submission."""
+    with suppress(OSError):
+        submitted_ns = slurm_record.locate(folder).stat().st_mtime_ns
+        return any(Path(file).stat().st_ctime_ns > submitted_ns for file in files)
+    return False
 
 
 def _find_paths(folder: RunFolder, spec: JobSpec) -> dict[str, Path]:

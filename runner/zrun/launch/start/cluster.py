@@ -4,6 +4,7 @@ A *standing* coordinator is one that `zrun coordinator` runs for many jobs. `sub
 job's name, lets `choose_run` decide among them, and then submits a new run, resumes an old one, or only follows it.
 """
 
+import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,6 +22,7 @@ from zrun.formats import other_runs
 from zrun.launch import runs
 from zrun.launch.choice.decision import choose_run
 from zrun.launch.job_file import JobFile, JobFileRun
+from zrun.launch.repeats import changed_inputs
 from zrun.launch.start import credentials
 from zrun.launch.start.checkpoint_dir import check_checkpoints
 from zrun.launch.start.plan_check import check_plan
@@ -64,6 +66,9 @@ def submit_run(job_file: JobFile, address: str, *, attach: bool, once: str) -> t
         earlier_runs = [run for run in earlier_runs if not other_runs.read_match(run.folder)]
         request = replace(job_file.request(), place=address, slurm=None, on_cluster=True, attach=attach, once_key=once)
         choice = choose_run(request, earlier_runs)
+        if not (attach or once):  # with these, a scheduler repeats the launch, and so the ranks decide
+            is_asked = job_file.resume is not None
+            choice = changed_inputs.check(choice, spec, time.time(), is_asked=is_asked, is_by_slurm=False)
         if choice.message:
             say(f"zrun: {choice.message}")
         if choice.warning:
