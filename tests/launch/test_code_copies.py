@@ -88,6 +88,11 @@ def test_what_git_tracks_or_would_add_is_copied_and_the_rest_is_linked(project):
     assert project.results() == []
 
 
+def test_a_folder_is_copied_whatever_the_name_of_its_only_file(project):
+    project.write({"prompts/README.md": "Answer briefly."})
+    assert split(project.copy())[0] == {"train.py", "prompts/README.md"}
+
+
 def test_the_whole_repository_is_copied_for_a_job_in_one_of_its_folders(project):
     project.write({"recipes/a/run.py": "", ".gitignore": "scratch/\n", "scratch/try.py": ""})
     project.git("init")
@@ -193,20 +198,23 @@ def test_copying_again_takes_the_edits_and_keeps_every_result(project, capsys):
     assert project.results() == ["a.py", "best.pt", "log.txt", "saves", "table.csv"]
 
 
-def test_copying_again_brings_back_no_checkpoint_that_the_job_has_deleted(project):
+def test_copying_again_brings_back_nothing_that_the_job_has_deleted_unless_it_has_changed(project, capsys):
     project.write({".gitignore": "/*.pt", "step-900.pt": "", "best.pt": "", "out/step-900.pt": "", "out/notes.txt": ""})
-    project.write({"out/checkpoint-900/config.json": "{}"})
+    project.write({"out/checkpoint-900/config.json": "{}", "saves/900.h5": "", "saves/fix.py": "old"})
     project.git("init")
     copy = project.copy()
     shutil.rmtree(copy / "out")
+    shutil.rmtree(copy / "saves")
     (copy / "out").mkdir()
     (copy / "step-900.pt").unlink()
     (copy / "best.pt").unlink()
     time.sleep(0.05)  # a file's times are coarser than the clock
-    project.write({"best.pt": "newer"})
+    project.write({"best.pt": "newer", "saves/fix.py": "newer", "saves/new.py": ""})
 
     project.resume()
-    assert [path.name for path in (copy / "out").iterdir()] == ["notes.txt"]
+    assert list((copy / "out").iterdir()) == []
+    assert {path.name for path in (copy / "saves").iterdir()} == {"fix.py", "new.py"}
+    assert "the copy lacks out/checkpoint-900, out/notes.txt" in capsys.readouterr().err
     assert [path.name for path in copy.glob("*.pt")] == ["best.pt"]
 
 

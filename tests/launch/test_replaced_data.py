@@ -12,6 +12,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from msgspec.structs import replace
+from tests.support.input_record import record_sources
 
 from zrun.client import slurm_record
 from zrun.core.errors import UsageError
@@ -20,6 +21,7 @@ from zrun.formats.inputs.comparison import is_just_written
 from zrun.formats.script_saves.file_types import Kind
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.launch import runs
+from zrun.launch.code_copies import providing, users
 from zrun.launch.job_file import JobFile
 from zrun.launch.repeats import changed_inputs
 from zrun.launch.same_command import Command
@@ -296,3 +298,25 @@ def test_a_standing_cluster_asks_about_a_repeated_job_file_too(project, monkeypa
     with pytest.raises(UsageError, match=r"train\.py was edited") if asks else nullcontext():
         cluster.submit_run(JobFile(project.runs, project.spec, resume=resume), "cluster", attach=attach, once="")
     assert client.send_command.called != asks
+
+
+@pytest.mark.parametrize(
+    ("container", "batch_job", "continues"),
+    [("second", None, True), ("first", None, False), ("second", SlurmJob("8", 0, ""), False)],
+)
+def test_in_a_new_container_a_command_continues_in_its_copy_despite_an_edit(
+    project, monkeypatch, container, batch_job, continues
+):
+    monkeypatch.setattr(changed_inputs, "identify_container", lambda: "first")
+    Path("train.py").write_text("SIGN = -1")
+    project.spec = replace(project.spec, copy_code=True)
+    project.launch()
+    copied = providing.for_new_run(project.spec, project.runs)
+    users.release(Path(copied.code_copy.folder))
+    runs.write_job(project.folder, spec_to_dict(copied), "")
+    record_sources(project.folder, [Path(copied.code_copy.root, "train.py")])
+
+    Path("train.py").write_text("SIGN = 1")
+    monkeypatch.setattr(changed_inputs, "identify_container", lambda: container)
+    choice = Command(project.runs, project.spec, batch_job).choose()
+    assert (choice.folder, choice.is_requeue) == ((project.folder, True) if continues else (None, False))

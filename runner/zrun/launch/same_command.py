@@ -184,6 +184,10 @@ class Command:
 
     # Comparing the command with earlier runs
 
+    def is_repeated_by_scheduler(self, folder: RunFolder) -> bool:
+        """Whether this is a requeue, or a new container for that run. Under Slurm, each submission may have one."""
+        return self.slurm.requeue_count > 0 if self.slurm else changed_inputs.is_new_container(folder)
+
     def has_launched(self, folder: RunFolder) -> bool:
         """Whether this very command, with the same variables, has launched the run last."""
         match = self.view_run(folder).match
@@ -479,9 +483,8 @@ class CommandRun(StoredRun):
             return []
         # The contents of files that the command itself has written are part of its identity.
         compared = self.command.invocation.written_files(Path(self.command.spec.workdir))
-        # A requeue does not renew a copy of the code, and a launch's command has done so already.
-        slurm = self.command.slurm
-        in_project = self.command.spec.code_copy is None and not (slurm and slurm.requeue_count)
+        # A scheduler's start does not renew a copy of the code, and a launch's command has done so already.
+        in_project = self.command.spec.code_copy is None and not self.command.is_repeated_by_scheduler(self.folder)
         return [file for file in runs.edited_sources(self.folder, in_project=in_project) if Path(file) not in compared]
 
     @property

@@ -85,7 +85,9 @@ def find(command: Command) -> Earlier | None:
             continue
         launches = [run for run in users.list_runs(Path(record.folder)) if _is_launch(run)]
         if launches:
-            return Earlier(record, is_renewed=True) if _continues(launches, command) else None
+            is_asked = command.resume is not None or command.named
+            is_renewed = is_asked or not any(map(command.is_repeated_by_scheduler, launches))
+            return Earlier(record, is_renewed) if _continues(launches, command, is_renewed=is_renewed) else None
     return None
 
 
@@ -139,8 +141,8 @@ def _is_launch(run: RunFolder) -> bool:
     return torchrun is not None and torchrun["taken_over"]
 
 
-def _continues(launches: list[RunFolder], command: Command) -> bool:
-    """Whether the command would resume or pass over any of these launches, by the files that the project has now."""
+def _continues(launches: list[RunFolder], command: Command, *, is_renewed: bool) -> bool:
+    """Whether the command would resume or pass over any of these launches, by the files that the copy would have."""
     if command.resume is not None:
         return True
     records = filter(None, (finished_launches.find_earlier(run, FIRST_NODE, "") for run in launches))
@@ -149,7 +151,7 @@ def _continues(launches: list[RunFolder], command: Command) -> bool:
     if command.named or "code" in command.spec.allow_changed:
         return True
 
-    edited = [runs.edited_sources(run, in_project=True) for run in launches]
+    edited = [runs.edited_sources(run, in_project=is_renewed) for run in launches]
     if all(edited):
         job = launches[0].job
         command.say(

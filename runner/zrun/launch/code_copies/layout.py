@@ -21,8 +21,6 @@ MOST_BYTES: Final = 500 << 20
 MOST_FILES: Final = 50_000
 _MOST_LINKS: Final = 2000
 """A folder that would need more links holds data, and is linked as a whole."""
-_PLACEHOLDER: Final = re.compile(r"\.(gitkeep|keep|gitignore|gitattributes|placeholder)|readme(\.\w+)?", re.IGNORECASE)
-"""Such a file only keeps a folder like `data` in the repository."""
 _UPWARDS: Final = re.compile(r"(?:\.\./){2,}")
 
 
@@ -51,8 +49,8 @@ def select(project: Path, workdir: Path, secrets: Collection[str]) -> Selected:
     for file in sorted(files):
         if reads.is_link(file):
             selected.files.add(file)
-        elif os.access(file, os.R_OK) and not selection.has_credential_name(file):
-            if selection.holds_credential(file, secrets):
+        elif os.access(file, os.R_OK):
+            if selection.has_credential_name(file) or selection.holds_credential(file, secrets):
                 selected.withheld.append(file)
             else:
                 selected.files.add(file)
@@ -95,6 +93,12 @@ def _count_upwards(text: str) -> int:
     return max((len(match) // len("../") for match in _UPWARDS.findall(text)), default=0)
 
 
+def _is_placeholder(file: Path) -> bool:
+    """Whether the file only keeps a folder like `data` in the repository: it is Git's own, or hidden and empty."""
+    status = reads.find_status(file, follow_links=False) if file.name.startswith(".") else None
+    return status is not None and (file.name == ".gitignore" or not status.st_size)
+
+
 class Planner:
     """Lays out the copy of `record`. Raises OSError."""
 
@@ -107,7 +111,7 @@ class Planner:
         self._layout = Layout()
         # The runs' folder is no link, or a tool that follows links would find the copy inside itself.
         self._required = {workdir, *workdir.parents, self._runs_dir, *self._runs_dir.parents}
-        parents = {file.parent for file in files if not _PLACEHOLDER.fullmatch(file.name)}
+        parents = {file.parent for file in files if not _is_placeholder(file)}
         self._with_files = parents.union(*(folder.parents for folder in parents))
 
     def plan(self) -> Layout:

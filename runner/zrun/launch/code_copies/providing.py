@@ -207,6 +207,11 @@ def _renew(record: CopyRecord, spec: JobSpec, own_run: RunFolder | None) -> None
             f"zrun: warning: the copy keeps its own {show(changes.kept)}, which the job may have written; "
             "to take the project's, move that out of the copy, and copy the code again"
         )
+    if changes.deleted:
+        say(
+            f"zrun: warning: the copy lacks {show(changes.deleted)}, which the job may have deleted; "
+            "to get the project's back, touch that, and copy the code again"
+        )
 
 
 def _check_unused(folder: Path, own_run: RunFolder | None) -> None:

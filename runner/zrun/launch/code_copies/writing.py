@@ -8,7 +8,6 @@ from pathlib import Path
 
 from zrun.core.storage import reads
 from zrun.formats.code_copies import LOCK, UNFINISHED, CopiedFile, CopyRecord
-from zrun.formats.script_saves.file_types import Kind, kind_of_name
 from zrun.launch.code_copies.layout import Layout
 
 
@@ -19,20 +18,22 @@ class Changes:
     Attributes:
         removed: zrun's files that are no longer among the project's.
         kept: Results in whose place the project has a new or a changed file.
+        deleted: What the job has deleted, and the project still has as it was.
 
     """
 
     layout: Layout = field(default_factory=Layout)
     removed: list[str] = field(default_factory=list)
     kept: list[str] = field(default_factory=list)
+    deleted: list[str] = field(default_factory=list)
 
 
 def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
     """Compare the copy with what it should hold. Raises OSError.
 
     A link stays one, since the job may have saved through it. A folder that the job has created gets nothing of the
-    project's folder of that name, which may hold another job's checkpoints. Nor does such a checkpoint return once
-    the job has deleted it.
+    project's folder of that name, which may hold another job's checkpoints. What the job has deleted does not return
+    either, unless the original has changed.
     """
     changes = Changes()
     changes.removed = [name for name in record.files if name not in wanted.files and _is_own_in_tree(record, name)]
@@ -40,9 +41,15 @@ def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
     own_folders = set(record.folders)
 
     def is_free(name: str) -> bool:
-        is_absent = not reads.exists(record.tree / name, follow_links=False)
+        if name in removed:
+            return True
+        if _parent(name) not in new_folders and reads.exists(record.tree / name, follow_links=False):
+            return False
         was_made = name in record.files or name in record.links or name in own_folders
-        return name in removed or (is_absent and not (was_made and _is_old_checkpoint(record, name)))
+        if was_made and _has_untouched_original(record, name):
+            changes.deleted.append(name)
+            return False
+        return True
 
     usable: set[str] = set()
     new_folders: set[str] = set()
@@ -50,7 +57,7 @@ def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
         path = record.tree / name
         if name != "." and _parent(name) not in usable:
             continue
-        if _parent(name) in new_folders or is_free(name):
+        if is_free(name):
             changes.layout.folders.append(name)
             new_folders.add(name)
             usable.add(name)
@@ -61,21 +68,20 @@ def find_changes(record: CopyRecord, wanted: Layout) -> Changes:
             changes.kept.append(name)
 
     for name, text in wanted.links.items():
-        if _parent(name) in new_folders or (_parent(name) in usable and is_free(name)):
+        if _parent(name) in usable and is_free(name):
             changes.layout.links[name] = text
     for name, original in wanted.files.items():
-        if _parent(name) in new_folders or (_parent(name) in usable and is_free(name)):
+        if _parent(name) in usable and is_free(name):
             changes.layout.files[name] = original
-        elif _parent(name) in usable:
+        elif _parent(name) in usable and name not in changes.deleted:
             _compare_file(record, name, original, changes)
     return changes
 
 
-def _is_old_checkpoint(record: CopyRecord, name: str) -> bool:
-    """Whether the original looks like a checkpoint, and is untouched since the copy was first made."""
+def _has_untouched_original(record: CopyRecord, name: str) -> bool:
+    """Whether the original is as it was when the copy was first made. The way to the project's root never is."""
     original = Path(os.path.normpath(Path(record.project, os.path.relpath(name, record.place))))
-    is_checkpoint = kind_of_name(original) is not Kind.OTHER and not Path(record.project).is_relative_to(original)
-    status = reads.find_status(original) if is_checkpoint else None
+    status = None if Path(record.project).is_relative_to(original) else reads.find_status(original)
     made = reads.find_status(Path(record.folder, LOCK))  # it is never written
     return status is not None and made is not None and status.st_ctime_ns <= made.st_mtime_ns
 
