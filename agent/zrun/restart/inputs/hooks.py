@@ -67,11 +67,12 @@ class Listener(threading.local):
     def _pass_on(self, event: FileEvent) -> None:
         recorder = self.recorder
         name = str(event.name)
-        if event.written_name and self.notes and self.reads_settings and recorder.origin.rank is not None:
-            self.notes.note_written(event.written_name)
+        written_name = event.written_name
+        if written_name and self.notes and self.reads_settings and recorder.origin.rank is not None:
+            self.notes.note_written(written_name)
 
-        if event.written_name or event.operation is Operation.MAKE_FOLDER:
-            recorder.note_created(event.written_name or name)
+        if written_name or event.operation is Operation.MAKE_FOLDER:
+            recorder.note_created(written_name or name)
 
         if event.operation is Operation.EXECUTE:
             recorder.note_executed(name)
@@ -86,10 +87,10 @@ class Listener(threading.local):
                 recorder.note_written(event.target_name, is_set_up=steps.is_set_up())
         elif event.is_removal:
             recorder.note_removed(name)
-        elif event.written_name:
+        elif written_name:
             if event.flags & os.O_APPEND or not recorder.note_replaced(name, is_set_up=steps.is_set_up()):
                 recorder.note_written(name, is_set_up=steps.is_set_up())
-        elif self.reads_settings and not name.endswith(".pyc"):
+        elif self.reads_settings:
             self._on_read(absolute(name))
 
     def _on_read(self, file: str) -> None:
@@ -98,11 +99,11 @@ class Listener(threading.local):
         if selection.is_far(file) and not recorder.may_need(file):
             return
         recorder.look_for_rolling(file)
+        if recorder.is_workers_data(file):
+            return
         step = steps.count()
         # Without steps of its own, a process that has begun after the set-up is a worker that reads data.
         if not (step or steps.is_set_up()) or (step and file.endswith(".py")) or not recorder.may_need(file):
-            return
-        if recorder.is_workers_data(file):
             return
         # One line may read a folder of samples, and the settings among them.
         site = hash((callers.find_site(), next(filter(file.endswith, meaning.SUFFIXES), "")))
@@ -143,7 +144,7 @@ def install_for_settings(patches: Patches, rank: "RankContext") -> None:
 
 def install_for_named_files(patches: Patches, _rank: "RankContext") -> None:
     def on_event(event: FileEvent) -> None:
-        if _listeners and (notes := _listeners[0].notes):
+        if _listeners and (notes := _listeners[0].notes) and notes.awaits_use:
             notes.note_use(event.written_name or str(event.name), is_write=bool(event.written_name))
 
     file_stream.subscribe(patches, on_event)

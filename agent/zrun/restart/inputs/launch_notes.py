@@ -63,6 +63,10 @@ class LaunchNotes:
                 self._output = output
                 self._recorder.add(record.OUTPUT, folder=output)
 
+    @property
+    def awaits_use(self) -> bool:
+        return bool(self._unread or self._unwritten)
+
     def note_use(self, name: str, *, is_write: bool) -> None:
         """Note the first reading and the first writing of each file that the launch has sampled."""
         awaited = self._unwritten if is_write else self._unread

@@ -1,5 +1,6 @@
 """Adds the inputs that one process reads to the record, and the files that it writes, whose changes are no edits."""
 
+import io
 import math
 import os
 import stat
@@ -257,7 +258,7 @@ class InputRecorder:
             if not stat.S_ISREG(status.st_mode):
                 return False
             is_large = not is_module and status.st_size > MAX_SETTINGS_BYTES
-            content = _read_beginning(file) if is_large else Path(file).read_bytes()
+            content = _read(file, _BEGINNING_BYTES if is_large else -1)
             self._seen.add(file)
             is_data = is_large or b"\0" in content
             if self.selection.is_signal(file, content) or self.selection.links_away(file):
@@ -274,7 +275,8 @@ class InputRecorder:
 
     def _add_text(self, file: str, content: bytes, made_at: float, *, is_module: bool, is_late: bool) -> None:
         may_wait = is_module and len(self._seen) > _MOST_PROMPT
-        if not (may_wait and self._writer.has_open_batch):
+        # Rank 0 records each module anyway, so the other processes' entries would spare it nothing.
+        if not (may_wait and (self._writer.has_open_batch or self.origin.rank == 0)):
             self._catch_up()
         is_code = is_module or file.endswith(".py")
         if not is_code and (self._is_output(file, made_at) or self.selection.is_of_checkpoint(file)):
@@ -427,6 +429,6 @@ class InputRecorder:
         self.learn(self._writer.read_new())
 
 
-def _read_beginning(file: str) -> bytes:
-    with Path(file).open("rb", buffering=0) as stream:
-        return stream.read(_BEGINNING_BYTES)
+def _read(file: str, size: int) -> bytes:
+    with io.FileIO(file) as stream:
+        return stream.read(size)

@@ -53,17 +53,15 @@ class InputSelection:
         }
         """The named folders outside the projects, by each of their spellings. An inner one precedes its parent."""
         self._projects += tuple(spellings)
+        self._module_folder = ""
 
     def may_be_input(self, file: str) -> bool:
         if file.endswith(".pyc"):
             return False
-        root = max((root for root in self.roots if file.startswith(root)), key=len, default="")
-        # The project itself may lie in a folder such as ~/.cache.
-        inner_path = f"/{file.removeprefix(root)}" if root.strip("/") else file
         if file.endswith(".py"):
-            is_own = own_modules.is_user_file(file) and not is_cache(inner_path)
-            return is_own and "/transformers_modules/" not in inner_path and not self._is_generated(file)
+            return own_modules.is_user_file(file) and self._may_hold_modules(f"{file.rpartition('/')[0]}/")
 
+        root, inner_path = self._split_at_root(file)
         if file in self.named:
             return not file.startswith(("/dev/fd/", "/dev/std", "/proc/"))
         if not root:
@@ -75,6 +73,20 @@ class InputSelection:
         folder = inner_path.rpartition("/")[0]
         is_of_tool = "/." in folder or "-packages/" in inner_path or file.startswith(f"{sys.base_prefix}/lib/")
         return not is_of_tool and not is_cache(inner_path) and not self._is_generated(file)
+
+    def _may_hold_modules(self, folder: str) -> bool:
+        """Only the latest folder that may is remembered, since a script can name a cache at any time."""
+        if folder != self._module_folder:
+            _, inner_path = self._split_at_root(folder)
+            if is_cache(inner_path) or "/transformers_modules/" in inner_path or self._is_generated(folder):
+                return False
+            self._module_folder = folder
+        return True
+
+    def _split_at_root(self, path: str) -> tuple[str, str]:
+        """The project itself may lie in a folder such as ~/.cache, so only the rest of the path tells what it is."""
+        root = max((root for root in self.roots if path.startswith(root)), key=len, default="")
+        return root, f"/{path.removeprefix(root)}" if root.strip("/") else path
 
     def may_be_source(self, file: str) -> bool:
         """Whether a later launch compares such a settings file: a named one, or one below the working directory."""
@@ -164,7 +176,9 @@ def _is_common(folder: Path) -> bool:
 
 
 def absolute(name: str) -> str:
+    """Like `os.path.abspath`, but quicker for a plain name, since each file that the script opens comes here."""
     try:
-        return os.path.abspath(name)  # noqa: PTH100 - called for each file that the script opens
+        path = name if name.startswith("/") else f"{os.getcwd()}/{name}"  # noqa: PTH109
+        return os.path.abspath(name) if "/." in path or "//" in path or path.endswith("/") else path  # noqa: PTH100
     except OSError:  # the working directory was removed
         return name

@@ -56,7 +56,9 @@ class RecordWriter:
         time.sleep(_BATCH_S)
         self.has_open_batch = False
         # The node's ranks import the same modules at the same time.
-        self._write(frozenset(map(_identify, record.read_from(self._node_dir, self.offset)[0])))
+        may_repeat = any(entry["rank"] != 0 for entry, _ in self._unwritten[:])
+        known = record.read_from(self._node_dir, self.offset)[0] if may_repeat else []
+        self._write(frozenset(map(_identify, known)))
 
     @file_stream.paused()
     def _write(self, known: frozenset[tuple[object, ...]] = frozenset()) -> None:

@@ -70,7 +70,7 @@ class FileEvent:
 
     @property
     def is_removal(self) -> bool:
-        return self.operation in {Operation.REMOVE, Operation.REMOVE_TREE}
+        return self.operation is Operation.REMOVE or self.operation is Operation.REMOVE_TREE
 
     def changes(self) -> list[tuple[Path, Kind]]:
         """Return each file or folder that is about to be written, replaced or deleted, with its new kind."""

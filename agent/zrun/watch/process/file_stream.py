@@ -73,9 +73,9 @@ def _dispatch(name: str, args: tuple[Any, ...]) -> None:
 
 
 def _translate(name: str, args: tuple[Any, ...]) -> FileEvent | None:
+    if name == "open":
+        return _translate_open(_spell(args[0]), args[2])
     match name, args:
-        case "open", (file, _, flags):
-            return FileEvent(_classify_open(flags), _spell(file), flags)
         case "exec", (code,) if getattr(code, "co_name", "") == "<module>" and code.co_filename.endswith(".py"):
             return FileEvent(Operation.EXECUTE, code.co_filename)
         case "os.listdir" | "os.scandir", (folder,):
@@ -95,15 +95,17 @@ def _translate(name: str, args: tuple[Any, ...]) -> FileEvent | None:
     return None
 
 
-def _classify_open(flags: int) -> Operation:
+def _translate_open(file: str, flags: int) -> FileEvent | None:
     if flags & (os.O_TRUNC | os.O_EXCL):  # the modes "w" and "x"
-        return Operation.WRITE
-    return Operation.EXTEND if flags & os.O_WRONLY else Operation.READ
+        return FileEvent(Operation.WRITE, file, flags)
+    if flags & os.O_WRONLY:
+        return FileEvent(Operation.EXTEND, file, flags)
+    return None if file.endswith(".pyc") else FileEvent(Operation.READ, file, flags)  # each import reads one
 
 
 def _spell(file: Any, dir_fd: int | None = None) -> str:
     """Return a name that needs no descriptor of a folder."""
-    name = os.fsdecode(file)
+    name = file if type(file) is str else os.fsdecode(file)
     if dir_fd is None or dir_fd < 0:
         return name
     return os.path.join(os.readlink(f"/proc/self/fd/{dir_fd}"), name)  # noqa: PTH115, PTH118 - keeps the spelling

@@ -43,11 +43,12 @@ def is_user_module(name: str) -> bool:
 
 def is_user_file(path: str) -> bool:
     """Like `is_user_module`, for the absolute path of a module that need not be in sys.modules."""
-    if _is_installed(path, "") or path.startswith(_list_own_folders()):
+    if _is_in_library(path) or path.startswith(_list_own_folders("torch" in sys.modules)):
         return False
-    roots = [root for root in _list_roots() if path.startswith(root)]
-    packages = (path[len(root) :].partition("/")[0].partition(".")[0] for root in roots)
-    return not any(_is_installed(path, package) for package in packages)
+    for root in _list_roots():
+        if path.startswith(root) and path[len(root) :].partition("/")[0].partition(".")[0] in _installed_in(root[:-1]):
+            return False
+    return True
 
 
 def _list_roots() -> tuple[str, ...]:
@@ -60,7 +61,8 @@ def _add_slashes(*entries: str) -> tuple[str, ...]:
     return tuple(f"{entry.rstrip('/')}/" for entry in entries)
 
 
-def _list_own_folders() -> tuple[str, ...]:
+@functools.cache
+def _list_own_folders(_has_torch: bool) -> tuple[str, ...]:
     """The folders of zrun and torch, which may run from a source checkout."""
     folders = (folder for name in ("zrun", "torch") for folder in _attributes(name).get("__path__", ()))
     return tuple(f"{folder}/" for folder in folders)
@@ -75,12 +77,16 @@ def is_user_package(name: str) -> bool:
     return name != "zrun" and not any(_is_installed(folder, name) for folder in folders or ())
 
 
-def _is_installed(path: str, package: str) -> bool:
+def _is_in_library(path: str) -> bool:
     if path.startswith(_STANDARD_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path:
         return True
     # Older releases of torch write a module to a new temporary folder in each process.
     generated_dir = _attributes("torch.distributed.nn.jit.instantiator").get("INSTANTIATED_TEMPLATE_DIR_PATH")
-    if generated_dir and path.startswith(f"{generated_dir}/"):
+    return bool(generated_dir) and path.startswith(f"{generated_dir}/")
+
+
+def _is_installed(path: str, package: str) -> bool:
+    if _is_in_library(path):
         return True
     roots = [root for root in _list_roots() if path.startswith(root)]
     return any(path.startswith(package, len(root)) and package in _installed_in(root[:-1]) for root in roots)

@@ -17,12 +17,12 @@ import builtins
 import functools
 import os
 import sys
-import traceback
 import warnings
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
+from types import FrameType
 from typing import Final, NamedTuple
 
 from zrun.watch.process import own_modules
@@ -87,10 +87,12 @@ def _running_lines() -> dict[str, int]:
     has_started = getattr(sys.modules["__main__"], "__package__", None) != "zrun.worker"
     script = own_modules.file_of("__main__") if has_started else None
     lines = {script: sys.maxsize} if script else {}  # another thread cannot tell the script's line
-    for frame, line in traceback.walk_stack(sys._getframe()):  # noqa: SLF001 - a finder gets no other hint
-        file = frame.f_globals.get("__file__")
-        if frame.f_code.co_name == "<module>" and file and (file == script or own_modules.is_user_file(file)):
-            lines[file] = line or sys.maxsize
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001 - a finder gets no other hint
+    while frame is not None:
+        file = frame.f_globals.get("__file__") if frame.f_code.co_name == "<module>" else None
+        if file and (file == script or own_modules.is_user_file(file)):
+            lines[file] = frame.f_lineno or sys.maxsize
+        frame = frame.f_back
     return lines
 
 

@@ -142,7 +142,7 @@ def is_new_container(folder: RunFolder) -> bool:
 
 
 def _has_changed_in_queue(folder: RunFolder, files: Collection[str]) -> bool:
-    """Call in an allocation before it begins the run. Until then, the run's Slurm record is as old as the submission."""
+    """Call in an allocation before it begins the run. Until then, its Slurm record dates from the submission."""
     with suppress(OSError):
         submitted_ns = slurm_record.locate(folder).stat().st_mtime_ns
         return any(Path(file).stat().st_ctime_ns > submitted_ns for file in files)
