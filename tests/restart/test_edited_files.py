@@ -524,7 +524,9 @@ def test_settings_that_an_earlier_run_has_written_can_be_edited(job):
         ("settings.yaml", "pod job change container", True),
     ],
 )
-def test_what_the_init_container_of_a_new_pod_has_written_is_no_edit(job, monkeypatch, requested, name, events, is_edit):
+def test_what_the_init_container_of_a_new_pod_has_written_is_no_edit(
+    job, monkeypatch, requested, name, events, is_edit
+):
     monkeypatch.setattr(other_writers, "HOSTNAME_FILE", job.root / "hostname")
     actions = {
         "job": lambda: (job.start(), use(name), job.outside()),
