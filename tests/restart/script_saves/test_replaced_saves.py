@@ -235,8 +235,8 @@ def test_a_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin, is_
 
 
 @pytest.mark.parametrize("limit", ["bytes", "free space"])
-def test_large_copies_of_older_attempts_are_deleted_oldest_first(begin, monkeypatch, limit):
-    run_first(begin)
+def test_large_copies_of_older_attempts_are_deleted_but_not_the_first(begin, monkeypatch, limit):
+    best = run_first(begin)
     room_for_one = BEST.stat().st_size * 3 // 2
     if limit == "bytes":
         monkeypatch.setattr(replacement_keeper, "_MAX_OLDER_BYTES", room_for_one)
@@ -244,8 +244,44 @@ def test_large_copies_of_older_attempts_are_deleted_oldest_first(begin, monkeypa
         monkeypatch.setattr(file_system, "free_bytes", lambda _: 10 * room_for_one)
     for number in range(2, 8):
         attempt = begin(number).save(BEST).save(LAST).train()
-    assert sorted(path.name[-1] for path in KEPT.parent.iterdir()) == ["4", "5", "6", "7"]
+    assert sorted(path.name[-1] for path in KEPT.parent.iterdir()) == ["2", "4", "5", "6", "7"]
+    assert read(KEPT) == best
     assert f"{KEPT.parent.absolute()}/replaced-in-attempt-3 were deleted" in news(attempt)[0]
+
+
+def test_the_first_copy_of_a_further_save_stays_without_the_later_ones_beside_it(begin, monkeypatch):
+    monkeypatch.setattr(replacement_keeper, "_MAX_OLDER_BYTES", 0)
+    begin(1).save("out/best-of-fold-1.pt").save("out/best-of-fold-2.pt").save(LAST).train()
+    begin(2).save("out/best-of-fold-1.pt").save(LAST).train()
+    for number in range(3, 7):
+        attempt = begin(number).save("out/best-of-fold-1.pt").save("out/best-of-fold-2.pt").save(LAST).train()
+    third = KEPT.with_name("replaced-in-attempt-3")
+    assert (list(read(KEPT)), list(read(third))) == (["out/best-of-fold-1.pt"], ["out/best-of-fold-2.pt"])
+    assert f"the copies of out/best-of-fold-1.pt in {third.absolute()} were deleted" in news(attempt)[0]
+
+
+def test_a_save_under_ever_new_names_has_only_one_first_copy(begin, monkeypatch):
+    monkeypatch.setattr(replacement_keeper, "_MAX_OLDER_BYTES", 0)
+    run_first(begin, under_a_new_name)
+    for number in range(2, 8):
+        under_a_new_name(attempt := begin(number))
+        attempt.save(LAST).train()
+    assert sorted(path.name[-1] for path in KEPT.parent.iterdir()) == ["2", "5", "6", "7"]
+
+
+@pytest.mark.parametrize(("room_for", "left"), [(2, ["2", "4"]), (1, ["2"]), (0, [])])
+def test_a_save_that_lacks_room_gets_that_of_the_first_copy_last(begin, monkeypatch, room_for, left):
+    run_first(begin)
+    for number in (2, 3, 4):
+        attempt = begin(number).save(BEST).save(LAST).train()
+
+    def list_attempts():
+        return sorted(path.name[-1] for path in KEPT.parent.glob("*"))
+
+    monkeypatch.setattr(room, "current_rank", lambda: attempt.rank)
+    monkeypatch.setattr(failed_writes, "lacks_space", lambda _: len(list_attempts()) > room_for)
+    room.retry_if_disk_full(lambda: len(list_attempts()) > room_for and fail(errno.ENOSPC), LAST)
+    assert list_attempts() == left
 
 
 def test_the_best_model_of_every_attempt_stays(begin):

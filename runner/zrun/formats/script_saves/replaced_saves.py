@@ -5,21 +5,34 @@ Each attempt has a folder for what it replaces, at the first of these that is on
     RUN_DIR/preserved/replaced-in-attempt-2/out/best.pt
     BESIDE/.zrun-preserved/JOB/replaced-in-attempt-2/out/best.pt
 
-`path` and `place` are as in kept_files.py.
+`path` and `place` are as in kept_files.py. The *first copy* of a save is the oldest that is still there.
 """
 
 import os
 import stat
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from zrun.core.storage import reads
 from zrun.formats.script_saves import kept_files
 from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves.saves import pattern
 
 KEPT: Final = "kept-before-replacement"
 """A ledger event: the content of `path` is now also at `place`, which lies in the attempt's `folder`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Copies:
+    """The first copies in an attempt's folder, or else its later ones. They are deleted together."""
+
+    folder: Path
+    attempt: int
+    are_first: bool
+    places: set[Path]
 
 
 def list_candidates(store: Path, attempt: int, root: Path, *, has_own_folder: bool) -> list[Path]:
@@ -33,6 +46,27 @@ def list_candidates(store: Path, attempt: int, root: Path, *, has_own_folder: bo
 def find_folders(entries: Sequence[Entry]) -> dict[Path, int]:
     """Return the folders that have been made, oldest first, each with its attempt. Some may be gone."""
     return {Path(entry["folder"]): entry["attempt"] for entry in entries if entry["event"] == KEPT}
+
+
+def list_copies(entries: Sequence[Entry]) -> list[Copies]:
+    """Return what is still there, in the order in which it may go: the later copies, oldest first, and then the first.
+
+    The oldest first copy comes last, because no restart had yet made the script forget its best score. Raises OSError.
+    """
+    first_attempts: dict[str, int] = {}
+    groups: dict[tuple[Path, bool], Copies] = {}
+    for entry in entries:
+        if entry["event"] != KEPT or not reads.exists(place := Path(entry["place"])):
+            continue
+        folder = Path(entry["folder"])
+        name = place.relative_to(folder)
+        # fold-1/best.pt and fold-2/best.pt are two saves. best-0.41.pt and best-0.39.pt, for which it went, are one.
+        save = str(name) if reads.exists(Path(entry["path"])) else pattern(name)
+        is_first = first_attempts.setdefault(save, entry["attempt"]) == entry["attempt"]
+        groups.setdefault((folder, is_first), Copies(folder, entry["attempt"], is_first, set())).places.add(place)
+
+    later = [copies for copies in groups.values() if not copies.are_first]
+    return later + [copies for copies in reversed(groups.values()) if copies.are_first]
 
 
 def keep(path: Path, name: Path, folders: Sequence[Path]) -> Path:
@@ -83,8 +117,8 @@ def undo_detach(path: Path, place: Path) -> None:
             arrived.unlink(missing_ok=True)  # a rename between two names of one file does nothing
 
 
-def measure(folder: Path) -> int:
-    """Return the bytes in an attempt's folder, which another rank may be deleting."""
+def measure(copies: Copies) -> int:
+    """Return their bytes. Another rank may be deleting them."""
     with suppress(OSError):
-        return sum(path.lstat().st_size for path in kept_files.files_of(folder))
+        return sum(place.lstat().st_size for place in copies.places)
     return 0

@@ -4,8 +4,9 @@ Many scripts do not restore their best score. After a restart, their next evalua
 model. Others delete it first, so a deletion counts too, unless it is part of a rotation.
 
 Each attempt has forgotten the scores of all before it, so any attempt's copy may be the best model. But a job may be
-preempted hundreds of times, on a disk that others share, or under a quota that no call shows. So the copies of all but
-the last attempts stay only while they are small. A save of the script that lacks room gets the space of all.
+preempted hundreds of times, on a disk that others share, or under a quota that no call shows. So only the first copy
+of each save and those of the last attempts always stay, and the others while they are small. A save that lacks room
+gets the space of all, that of the first copies last.
 
 series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
 without having resumed is left to backup_rules.py.
@@ -13,6 +14,7 @@ without having resumed is left to backup_rules.py.
 
 import os
 import stat
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -24,7 +26,10 @@ from zrun.core.host import file_system
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage import reads
+from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves import file_types, kept_files, replaced_saves
+from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves.replaced_saves import Copies
 from zrun.formats.script_saves.saves import pattern
 from zrun.formats.script_saves.ultralytics_calls import replay_calls
 from zrun.restart.script_saves import room
@@ -37,7 +42,7 @@ from zrun.watch.steps.training import StepSource, training_of
 _KEPT_ATTEMPTS: Final = 3
 _MAX_OLDER_BYTES: Final = 10 << 30
 _MAX_OLDER_SHARE: Final = 0.1
-"""The copies of older attempts may together take that many bytes, and this share of their disk's free space."""
+"""Older attempts' later copies may together take that many bytes, and this share of their disk's free space."""
 _MAX_REPORTED: Final = 3
 """For each attempt and outcome. The further files are in the same folder."""
 
@@ -61,9 +66,10 @@ class ReplacementKeeper:
         self._continued_patterns: set[str] = set()
         self._other_saves: tuple[tuple[int, bool], OtherSaves] | None = None
 
-        kept = [entry for entry in tracker.entries if entry["event"] == replaced_saves.KEPT]
-        self._places = {Path(entry["path"]): Path(entry["place"]) for entry in kept}
-        self._folders = replaced_saves.find_folders(kept)
+        self._kept_entries = [entry for entry in tracker.entries if entry["event"] == replaced_saves.KEPT]
+        """With this process's own, which a full disk may keep out of the ledger."""
+        self._places = {Path(entry["path"]): Path(entry["place"]) for entry in self._kept_entries}
+        self._folders = replaced_saves.find_folders(self._kept_entries)
         self._reported: dict[str, set[Path]] = {SAVE_KEPT: set(), SAVE_NOT_KEPT: set()}
 
         self._rank.part(room.HolderSources).sources.append(self._list_holders)
@@ -225,7 +231,9 @@ class ReplacementKeeper:
 
         folder = replaced_saves.keep(path, name, folders)
         place = folder / name
-        self._tracker.ledger.append(replaced_saves.KEPT, path=str(path), place=str(place), folder=str(folder))
+        fields = {"path": str(path), "place": str(place), "folder": str(folder)}
+        self._tracker.ledger.append(replaced_saves.KEPT, **fields)
+        self._kept_entries.append({"event": replaced_saves.KEPT, "attempt": self._rank.attempt, **fields})
         # Without hard links the file has moved, and `os.remove` would miss it.
         if is_in_place or (event.operation is Operation.REMOVE and not os.path.lexists(path)):
             try:
@@ -236,7 +244,8 @@ class ReplacementKeeper:
         self._places[path] = place
         if folder not in self._folders:
             self._folders[folder] = self._rank.attempt
-            self._delete_excess()
+            with suppress(OSError):  # the next attempt tries again
+                self._delete_excess()
         return folder
 
     def _check_rename(self, path: Path, event: FileEvent, status: os.stat_result) -> None:
@@ -254,43 +263,59 @@ class ReplacementKeeper:
         return path.relative_to(self._workdir if path.is_relative_to(self._workdir) else path.anchor)
 
     def _delete_excess(self) -> None:
-        """Delete the oldest folders, until those before the last attempts are within their limits."""
+        """Delete the oldest later copies, until those before the last attempts are within their limits."""
         last_attempts = sorted(set(self._folders.values()))[-_KEPT_ATTEMPTS:]
-        older = [folder for folder, attempt in self._folders.items() if attempt not in last_attempts]
-        sizes = {folder: replaced_saves.measure(folder) for folder in older}
-        for folder in older:
-            free = file_system.free_bytes(folder)
-            total = sum(sizes.values())
-            if total > _MAX_OLDER_BYTES or 0 <= free * _MAX_OLDER_SHARE < total:
-                self._delete(folder, f"to save space; those of the last {_KEPT_ATTEMPTS} attempts stay")
-                del sizes[folder]
+        all_copies = replaced_saves.list_copies(self._kept_entries)
+        older = [copies for copies in all_copies if not copies.are_first and copies.attempt not in last_attempts]
+        total = sum(map(replaced_saves.measure, older))
+        reason = f"to save space; the first copy of each, and those of the last {_KEPT_ATTEMPTS} attempts, stay"
+        for copies in older:
+            if total > _MAX_OLDER_BYTES or 0 <= file_system.free_bytes(copies.folder) * _MAX_OLDER_SHARE < total:
+                total -= replaced_saves.measure(copies)
+                self._delete(copies, all_copies, reason)
 
     def _list_holders(self) -> list[room.SpaceHolder]:
         """Include what other ranks have kept, or have just deleted, after which a second write may succeed."""
         with self._tracker.paused():
-            with suppress(OSError):
-                self._folders |= replaced_saves.find_folders(self._tracker.ledger.read())
-            stores = dict.fromkeys(folder.parent for folder in self._folders)
+            stores = dict.fromkeys(folder.parent for folder in replaced_saves.find_folders(self._read_entries()))
         return [
             room.SpaceHolder(store, partial(self._free, store), partial(self._free_part, store)) for store in stores
         ]
+
+    def _read_entries(self) -> list[Entry]:
+        with suppress(OSError):
+            return [*self._tracker.ledger.read(), *self._kept_entries]
+        return self._kept_entries
 
     def _free(self, store: Path) -> None:
         while self._free_part(store):
             pass
 
     def _free_part(self, store: Path) -> bool:
-        """Delete the oldest of the store's folders, and return whether there was one."""
-        reason = f"to make room for the script's save after step {training_of(self._rank).step}"
+        """Delete the store's copies that are next in turn, and return whether there were any."""
+        reason = f"to make room for a save after step {training_of(self._rank).step}"
         with self._tracker.paused():
-            return any(self._delete(folder, reason) for folder in list(self._folders) if folder.parent == store)
+            all_copies = replaced_saves.list_copies(self._read_entries())
+            in_store = [copies for copies in all_copies if copies.folder.parent == store]
+            return any(self._delete(copies, all_copies, reason) for copies in in_store)
 
-    def _delete(self, folder: Path, reason: str) -> bool:
-        existed = reads.exists(folder)
-        kept_files.delete(folder)
-        is_deleted = existed and not reads.exists(folder)
+    def _delete(self, copies: Copies, all_copies: Sequence[Copies], reason: str) -> bool:
+        """Return whether they are gone now."""
+        folder = copies.folder
+        rest = [place for other in all_copies if other.folder == folder and other != copies for place in other.places]
+        if any(map(reads.exists, rest)):
+            names = sorted(str(place.relative_to(folder)) for place in copies.places)
+            what = f"the copies of {format_list(names, _MAX_REPORTED)}"
+            for place in copies.places:
+                with suppress(OSError):  # the result is checked below
+                    place.unlink()
+        else:
+            what = "the earlier saves"
+            kept_files.delete(folder)
+
+        is_deleted = not any(map(reads.exists, copies.places))
         if is_deleted:
-            self._report(SAVE_NOT_KEPT, f"the earlier saves in {folder} were deleted {reason}", folder)
+            self._report(SAVE_NOT_KEPT, f"{what} in {folder} were deleted {reason}", folder)
         return is_deleted
 
     # Telling the user
