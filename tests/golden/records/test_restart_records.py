@@ -15,6 +15,7 @@ from zrun.formats.script_saves.history import SaveId
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.save_replay import replay_early_saves
 from zrun.restart.script_saves import digest
+from zrun.restart.script_saves.keeping import session_saves
 from zrun.restart.script_saves.keeping.other_weights import OtherWeights
 from zrun.restart.script_saves.keeping.replacement_keeper import ReplacementKeeper
 from zrun.restart.script_saves.resumption.initial_state import InitialState
@@ -78,8 +79,19 @@ def test_a_save_that_was_interrupted_gets_its_file_back_from_a_record_of_0_11(tm
     write(folder / path.name, "best")
     fields = {"path": str(path), "place": str(folder / path.name), "folder": str(folder), "release": "0.11.0"}
     entries = store_ledger(tmp_path, entry("kept-before-replacement", 2, **fields), attempt=3).read()
-    ReplacementKeeper(MagicMock(entries=entries, earlier_files={}))
+    ReplacementKeeper(MagicMock(entries=entries, earlier_files={}, session_saves=MagicMock(earlier_files={})))
     assert (path.read_text(), replaced_saves.find_folders(entries)) == ("best", {folder: 2})
+
+
+def test_a_sessions_files_with_weights_are_known_from_a_record_of_0_12(tmp_path):
+    ledger = store_ledger(
+        tmp_path,
+        entry("session-file-saved", path="/project/new.tmp", step=16, release="0.12.0"),
+        entry("session-file-saved", path="/project/best.pt", step=16, release="0.12.0"),
+        entry("session-file-removed", path="/project/new.tmp", release="0.12.0"),
+    )
+    files = session_saves.find_files(ledger.read())
+    assert {str(path): file.step for path, file in files.items()} == {"/project/best.pt": 16}
 
 
 def test_a_copy_of_a_checkpoint_is_known_by_its_digest(tmp_path):

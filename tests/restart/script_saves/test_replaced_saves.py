@@ -19,6 +19,7 @@ from zrun.core.host import file_system
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import kept_files
 from zrun.restart.script_saves import hooks, native_files, room
+from zrun.restart.script_saves.final_weights import FinalWeights
 from zrun.restart.script_saves.keeping import replacement_keeper
 from zrun.watch.errors import failed_writes
 from zrun.watch.process.file_events import FileEvent, Operation
@@ -341,26 +342,137 @@ def test_a_second_rank_does_not_replace_the_copy(begin, write):
     assert read(KEPT) == best != best_files()
 
 
-def test_a_framework_is_left_alone(start):
-    start(1).train(2).save("best.pt").save().train()
-    second = start(2).load().train(2)
-    training_of(second.rank).source = StepSource.FRAMEWORK
-    second.save("best.pt")
-    assert not Path("run/preserved").exists()
+@pytest.fixture(params=["session", "framework"])
+def begin_managed(request, start, install):
+    """Starts an attempt whose state zrun restores. `before` is the script's set-up."""
+
+    def begin_managed(number, before=lambda: None):
+        attempt = start(number)
+        install(attempt.rank, "safetensors-files", "safetensors-save")
+        before()
+        Path("out").mkdir(exist_ok=True)
+        training = training_of(attempt.rank)
+        if request.param == "session":
+            hooks.session_begins()
+            training.use_session()
+            attempt.rank.part(FinalWeights).loop_began(attempt.optimizers, [], lambda: (training.step, 0))
+            training.step = 10 * number
+            return attempt
+        hooks.current().ledger.append("training", id="a")
+        if number > 1:
+            training.continue_after(10 * number)
+            hooks.current().resumed_elsewhere()
+        attempt.train(2)
+        training.source = StepSource.FRAMEWORK
+        return attempt
+
+    return begin_managed
 
 
-def test_under_a_framework_a_removal_does_not_ask_the_storage(start, monkeypatch):
-    start(1).train(2).save("best.pt").save().train()
-    second = start(2).load().train(2)
-    training_of(second.rank).source = StepSource.FRAMEWORK
+only_framework = pytest.mark.parametrize("begin_managed", ["framework"], indirect=True)
 
-    def fail(_root):
-        raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(replacement_keeper, "kept_files", SimpleNamespace(files_of=fail))
-    Path("probe").touch()
-    Path("probe").unlink()
+@pytest.mark.parametrize("write", WRITERS)
+def test_a_job_that_zrun_restores_keeps_its_best_model_too(begin_managed, write):
+    write(begin_managed(1))
+    best = best_files()
+    second = begin_managed(2)
+    write(second)
+    write(second)
+    # Its last.pt looks like a best model that has improved at each evaluation.
+    assert {name: content for name, content in read(KEPT).items() if name != str(LAST)} == best
+    assert all(content and content not in best.values() for content in best_files().values())
+    assert f"The earlier version is in {KEPT.absolute()}/out" in news(second)[-1]
+
+
+@pytest.mark.parametrize("deletes_first", [False, True])
+@pytest.mark.parametrize("name", ["epoch-{}.pt", "epoch-{}/model.pt"])
+def test_its_rotation_and_its_files_without_weights_are_replaced_as_ever(begin_managed, name, deletes_first):
+    def prune(epoch):
+        Path("out", name.format(epoch)).unlink(missing_ok=True)
+        shutil.rmtree(f"out/epoch-{epoch}", ignore_errors=True)
+
+    def save(attempt, epoch):
+        prune(epoch - 1 if deletes_first else 0)
+        Path("out", name.format(epoch)).parent.mkdir(exist_ok=True)
+        attempt.save(Path("out", name.format(epoch)))
+        prune(epoch - 1)
+        torch.save({"scores": torch.ones(3)}, "out/predictions.pt")
+        Path("out/metrics.npy").write_text(str(epoch))
+
+    first = begin_managed(1).save(BEST)
+    for epoch in (1, 2):
+        save(first, epoch)
+    second = begin_managed(2)
+    for epoch in (3, 4):
+        save(second, epoch)
+    assert (news(second), KEPT.parent.exists()) == ([], False)
+
+
+def test_it_keeps_a_best_model_that_its_set_up_deletes(begin_managed):
+    begin_managed(1).save(BEST)
+    best = best_files()
+    begin_managed(2, lambda: shutil.rmtree("out")).save(BEST)
+    assert read(KEPT) == best
+
+
+def test_its_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin_managed):
+    with_safetensors(begin_managed(1))
+    best = best_files()
+    begin_managed(2)
+    with pytest.raises(KeyError):
+        native_files._save(("", "filename"), lambda *_: None, lambda **_: {}["x"], filename="out/best.safetensors")
+    assert best_files() == best
+
+
+@only_framework
+@pytest.mark.parametrize(("fields", "is_kept"), [({}, False), ({"elsewhere": True}, True)])
+def test_a_frameworks_checkpoint_is_kept_only_if_the_script_has_placed_it(begin_managed, fields, is_kept):
+    Path("out").mkdir()
+    Path("link").symlink_to("out")
+    begin_managed(1).save(BEST)
+    hooks.current().ledger.append("saving", id="a", path=str(Path("link/best.pt").absolute()), **fields)
+    begin_managed(2).save(BEST)
+    assert KEPT.exists() == is_kept
+
+
+@only_framework
+def test_with_only_a_frameworks_checkpoints_a_removal_does_not_ask_the_storage(begin_managed, monkeypatch):
+    begin_managed(1).save(LAST)
+    hooks.current().ledger.append("saving", id="a", path=str(LAST.absolute()))
+    second = begin_managed(2)
+    monkeypatch.setattr(replacement_keeper, "kept_files", SimpleNamespace(files_of=lambda _: fail(errno.EIO)))
+    Path("out/probe").touch()
+    Path("out/probe").unlink()
     assert not news(second)
+
+
+@pytest.mark.parametrize("begin_managed", ["session"], indirect=True)
+def test_a_session_records_each_file_with_weights_once(begin_managed):
+    attempt = begin_managed(1)
+    for number in range(3):
+        torch.save({"scores": torch.ones(3)}, f"out/predictions-{number}.pt")
+        attempt.save(BEST)
+    entries = hooks.installed_tracker().ledger.read()
+    assert [entry["path"] for entry in entries if entry["event"].startswith("session-")] == [str(BEST.absolute())]
+
+
+def test_a_captured_loop_is_left_alone(begin, start):
+    """zrun restores its best score."""
+    run_first(begin)
+    second = start(2)
+    hooks.current().resumed_elsewhere()
+    second.train(2).save(BEST)
+    assert not KEPT.parent.exists()
+
+
+@pytest.mark.parametrize(("shortage", "is_deleted"), [(1, True), (1 << 30, False)])
+def test_zruns_own_checkpoint_gets_their_room_unless_that_is_in_vain(begin, monkeypatch, shortage, is_deleted):
+    run_first(begin)
+    second = begin(2).save(BEST)
+    monkeypatch.setattr(room, "current_rank", lambda: second.rank)
+    assert room.make_room_for_checkpoint(Path("run/checkpoints/next").absolute(), shortage) == is_deleted
+    assert KEPT.exists() != is_deleted
 
 
 def test_no_listener_runs_while_a_save_is_preserved(begin):

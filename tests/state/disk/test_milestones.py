@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -210,6 +211,23 @@ def test_the_scripts_save_is_repeated_until_it_fits(disk, hold, has_peers):
     with pytest.raises(OSError, match="No space"):
         room.retry_if_disk_full(lambda: disk.require(100 * disk.size), file)
     assert disk.steps() == [50, 55]
+
+
+@pytest.mark.parametrize(("held", "fits"), [(1, True), (0.2, False)])
+def test_a_save_gets_the_room_of_the_scripts_kept_files_if_that_is_enough(disk, monkeypatch, held, fits):
+    def free_part():
+        disk.limit += int(held * disk.size)
+        return True
+
+    checkpointer = disk.fill(disk.open(is_default=False))
+    limit = disk.limit
+    holder = room.SpaceHolder(disk.folder.path, free_part, free_part, lambda: int(held * disk.size))
+    rank = RankContext(0, 1, 2, RankSettings())
+    rank.part(room.HolderSources).sources.append(lambda: [holder])
+    monkeypatch.setattr(room, "current_rank", lambda: rank)
+    with nullcontext() if fits else pytest.raises(DiskFullError):
+        save(checkpointer, SMALL, 57)
+    assert (57 in disk.steps(), disk.limit > limit) == (fits, fits)
 
 
 def test_ranks_that_run_out_together_delete_one_milestone(disk):

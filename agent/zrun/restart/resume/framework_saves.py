@@ -72,6 +72,8 @@ class FrameworkSaveLog:
         if (staged := staging.current()) is not None:
             path = str(staged.target)
             fields["extra"] = True
+        elif not lasting:
+            fields["elsewhere"] = True  # the script has chosen the path, so the framework restores no score for it
 
         previous_stamp = self._catalog.stamp(path)
         self._identity.record("saving", path=path, stamp=previous_stamp, **fields)

@@ -78,17 +78,23 @@ class FinalWeights:
         if self._saved_at == position:  # as at the end of the last epoch
             self._guard.call(self._record, self._saved_path)
 
-    def script_saved(self, value: object, path: Path | None, examine: Examine) -> None:
-        """Call it once the script has written `value`. A stream, as to a bucket, has no `path`."""
+    def script_saved(self, value: object, path: Path | None, examine: Examine) -> Holds | None:
+        """Call it once the script has written `value`. A stream, as to a bucket, has no `path`.
+
+        Return what the value holds, or None if the weights are not known.
+        """
+        holds = None
         with self._guard:
             self._describe_trained()
-            if self._trained is None or Holds.WEIGHTS not in examine(value, self._trained):
-                return
+            holds = None if self._trained is None else examine(value, self._trained)
+            if holds is None or Holds.WEIGHTS not in holds:
+                return holds
             if self._read_position is None:
                 self._record(path)
             else:
                 self._saved_at = self._read_position()
                 self._saved_path = path
+        return holds
 
     def last_save_ended(self, step: int, error: CheckpointError | None) -> None:
         """Report the outcome of a Session's save after its last step. A later success makes up for a failure."""

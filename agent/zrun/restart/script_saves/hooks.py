@@ -135,7 +135,9 @@ def _protect_earlier_files(rank: RankContext, tracker: Tracker) -> None:
         tracker.listeners.append(other_weights.on_event)
         replacements = ReplacementKeeper(tracker)
         tracker.listeners.append(replacements.on_event)
+        tracker.session_saves.listeners.append(replacements.on_event)
         tracker.failure_listeners.append(replacements.on_failed_write)
+        tracker.ledger.listeners.append(replacements.on_ledger_entry)
 
 
 def _guard_finished_training(tracker: Tracker, keeper: OriginalKeeper) -> None:
@@ -181,6 +183,9 @@ def _on_event(event: FileEvent) -> None:
         if _keepers and _keepers[0].is_active:
             _report_to_keeper(partial(resolve, event))
         return
+    if event.operation is Operation.COPY:  # the tracker sees its read and its write
+        report_to_session_saves(event)
+        return
     if (tracker := current()) is not None:
         # After these errors the operation itself fails, or another rank has just deleted the directory.
         with tracker.guard, tracker.paused(), reads.retrying_lookups(), suppress(FileNotFoundError, PermissionError):
@@ -191,6 +196,16 @@ def _on_event(event: FileEvent) -> None:
         report_under_session(partial(resolve, event))
     if _keepers and _keepers[0].is_active:
         _report_to_keeper(partial(resolve, event, with_code=True))
+    if event.operation in {Operation.WRITE, Operation.MOVE} or event.is_removal:
+        report_to_session_saves(event)
+
+
+def report_to_session_saves(event: FileEvent) -> None:
+    """Pass on a change by a Session's script. Call it last, because the file may move away."""
+    tracker = installed_tracker()
+    if tracker is not None and tracker.session_saves.paths and tracker.is_following_session:
+        with tracker.paused():
+            tracker.session_saves.on_event(event)
 
 
 def _report_to_keeper(describe: Callable[[], FileEvent | None]) -> None:

@@ -10,6 +10,7 @@ While the tracker is paused, it ignores file events. `hooks.current()` then retu
 import io
 import os
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -66,7 +67,11 @@ def _save_shards(
     if training_of(tracker.rank).uses_session:
         _, error = yield
         if error is None:
-            tracker.rank.part(FinalWeights).script_saved(state_dict, folder, contents.contents_of)
+            holds = tracker.rank.part(FinalWeights).script_saved(state_dict, folder, contents.contents_of)
+            if folder is not None and tracker.rank.rank == 0 and tracker.is_following_session:
+                with tracker.paused(), suppress(OSError):
+                    for shard in reads.glob(folder, "*.distcp"):
+                        tracker.session_saves.saved(shard, Kind.STATE, holds)
         return
     if not tracker.is_tracking_thread or folder is None:
         return
@@ -113,10 +118,7 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
 
     tracker = hooks.current()
     if tracker is None:
-        hooks.report_under_session(partial(_describe_write, value, file))
-        result = write()
-        _report_final_weights(value, file, examine)
-        return result
+        return _save_untracked(write, value, file, examine)
     # The pause keeps the write's own file events from reporting this save a second time.
     with tracker.paused():
         with tracker.guard, reads.retrying_lookups():
@@ -135,21 +137,41 @@ def _save(names: tuple[str, str], examine: _Examine, original: Callable[..., Any
         return result
 
 
+def _save_untracked(write: Callable[[], Any], value: object, file: object, examine: _Examine) -> Any:
+    """Carry out a save that the tracker ignores, such as a Session's."""
+    hooks.report_under_session(partial(_describe_write, value, file))
+    if isinstance(file, str | os.PathLike):  # a stream was reported when it was opened
+        hooks.report_to_session_saves(FileEvent(Operation.WRITE, os.fsdecode(file)))
+    try:
+        result = write()
+    except BaseException:
+        if (tracker := hooks.installed_tracker()) is not None and tracker.is_following_session:
+            with tracker.guard, tracker.paused():
+                _report_failure(tracker, file)
+        raise
+    _report_session_save(value, file, examine)
+    return result
+
+
 def _report_failure(tracker: Tracker, file: object) -> None:
     if (path := real_path(file)) is not None:
         for listener in tracker.failure_listeners:
             listener(path)
 
 
-def _report_final_weights(value: object, file: object, examine: _Examine) -> None:
+def _report_session_save(value: object, file: object, examine: _Examine) -> None:
     """Report a complete save of a Session's script. One into memory stores nothing."""
     tracker = hooks.installed_tracker()
     if tracker is None or tracker.is_paused or tracker.rank.is_forked_child or isinstance(file, io.BytesIO):
         return
     with tracker.guard:
         path = path_of_file(file)
-        if path is None or path.suffix != ".distcp":  # `_save_shards` reports DCP's save as a whole
-            tracker.rank.part(FinalWeights).script_saved(value, path, examine)
+        if path is not None and path.suffix == ".distcp":  # `_save_shards` reports DCP's save as a whole
+            return
+        holds = tracker.rank.part(FinalWeights).script_saved(value, path, examine)
+        if path is not None and tracker.is_following_session:
+            with tracker.paused():
+                tracker.session_saves.saved(path, file_types.kind_of_value(value, path), holds)
 
 
 def _describe_write(value: object, file: object) -> FileEvent | None:

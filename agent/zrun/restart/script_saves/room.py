@@ -31,6 +31,8 @@ class SpaceHolder:
     """Deletes the files. The holder then keeps from refilling the disk until there is room."""
     free_part: Callable[[], bool] | None = None
     """If set, it replaces `free` for a write that zrun repeats, for as long as it says that a further try may help."""
+    measure: Callable[[], int] | None = None
+    """Returns the bytes that it holds. Only those of `HolderSources` have it."""
 
 
 holders: list[SpaceHolder] = []
@@ -83,6 +85,19 @@ def make_room(error: BaseException | None, target: object = None, *, will_repeat
             )
         return True
     return False  # the guard has turned an error into a warning
+
+
+def make_room_for_checkpoint(path: Path, shortage: int) -> bool:
+    """Free a part of the script's kept files for zrun's own save at `path`, and return whether to try that again.
+
+    Nothing goes unless they have at least `shortage` bytes, since that would be in vain. Raises OSError.
+    """
+    write = FailedWrite(path, is_full=True)
+    sources = current_rank().part(HolderSources).sources
+    helpful = [holder for source in sources for holder in source() if _could_help(holder, write)]
+    if sum(holder.measure() for holder in helpful if holder.measure is not None) < shortage:
+        return False
+    return any(holder.free_part is not None and holder.free_part() for holder in helpful)
 
 
 def retry_if_disk_full(write: Callable[[], _T], target: object = None) -> _T:

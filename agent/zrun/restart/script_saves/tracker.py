@@ -26,6 +26,7 @@ from zrun.restart.script_saves.handover import Handover
 from zrun.restart.script_saves.keeping import rescue_saves
 from zrun.restart.script_saves.keeping.backups import Backups
 from zrun.restart.script_saves.keeping.removed_saves import RemovedSaves
+from zrun.restart.script_saves.keeping.session_saves import SessionSaves
 from zrun.restart.script_saves.missed_files import add_missed_files
 from zrun.restart.script_saves.operations import FileOperations
 from zrun.restart.script_saves.overwrites import OverwriteWarning
@@ -110,6 +111,8 @@ class Tracker:
         )
         """Decides which new files belong to a save, and to that of which step."""
         self.finished_saves = FinishedSaves()
+        self.session_saves = SessionSaves(rank, ledger, self.entries)
+        """Takes the place of the other parts once a Session runs."""
         self._removed_saves = RemovedSaves(rank, ledger, self.entries)
         """Keeps the saves that a restarted script's set-up removes, so that they can be put back."""
         # This part updates `earlier_files` and the recorder's files as the script writes, renames and deletes.
@@ -156,6 +159,11 @@ class Tracker:
     def is_tracking_thread(self) -> bool:
         """Whether to report this thread's file operations. A forked child, such as a loader worker, reports none."""
         return not (self._training.uses_session or self.rank.is_forked_child or self.guard.disabled or self.is_paused)
+
+    @property
+    def is_following_session(self) -> bool:
+        """Whether to report this thread's file operations to `session_saves` instead."""
+        return self._training.uses_session and not (self.rank.is_forked_child or self.is_paused)
 
     @property
     def is_paused(self) -> bool:

@@ -208,6 +208,7 @@ _PYTHON: Final = (
         hooks=(
             *_hooks("open os.rename os.remove shutil.rmtree", "Follows the files that the script saves", Kind.AUDIT),
             Hook("os.mkdir", "Notices the directory of a new save", Kind.AUDIT, required=False),
+            Hook("shutil.copyfile", "Notices a copy of the weights that a Session has saved", Kind.AUDIT),
             Hook("os.symlink", "Tells a restart's links from those of others", Kind.AUDIT, required=False),
             *_hooks(
                 "os.listdir os.scandir", "Hides extra saves from an adapter's rotation", Kind.AUDIT, required=False

@@ -13,5 +13,6 @@ To *keep* a file is to link, move or copy it to a *place*; see formats/script_sa
     child_preserver.py      an unloaded save that a child process replaces         the user deletes it
 
 backup_rules.py applies the first three rules, and stores their files with backups.py. The next four follow it among the
-tracker's listeners, in this order. The last runs in the child.
+tracker's listeners, in this order. The last runs in the child. A Session's script is not tracked, so session_saves.py
+tells replacement_keeper.py of its files.
 """

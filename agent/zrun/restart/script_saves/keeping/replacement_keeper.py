@@ -1,7 +1,8 @@
 """Preserves an earlier save of another series than the loaded one, the first time that a resumed script replaces it.
 
 Many scripts do not restore their best score. After a restart, their next evaluation overwrites `best.pt` with a worse
-model. Others delete it first, so a deletion counts too, unless it is part of a rotation.
+model. Others delete it first, so a deletion counts too, unless it is part of a rotation. The same happens under
+Session, Trainer and Lightning to the saves that the script writes beside their checkpoints.
 
 Each attempt has forgotten the scores of all before it, so any attempt's copy may be the best model. But a job may be
 preempted hundreds of times, on a disk that others share, or under a quota that no call shows. So only the first copy
@@ -27,17 +28,18 @@ from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.storage import reads
 from zrun.core.strings.formatting import format_list
-from zrun.formats.script_saves import file_types, kept_files, replaced_saves
+from zrun.formats.script_saves import file_types, history, kept_files, replaced_saves
 from zrun.formats.script_saves.ledger import Entry
 from zrun.formats.script_saves.replaced_saves import Copies
-from zrun.formats.script_saves.saves import pattern
+from zrun.formats.script_saves.saves import TENSOR_FORMATS, pattern
 from zrun.formats.script_saves.ultralytics_calls import replay_calls
 from zrun.restart.script_saves import room
-from zrun.restart.script_saves.keeping.series import OtherSaves, may_hold_training
+from zrun.restart.script_saves.keeping import session_saves
+from zrun.restart.script_saves.keeping.series import OtherSaves, find_rotating, may_hold_training
 from zrun.restart.script_saves.keeping.tracker_parts import TrackerParts
 from zrun.watch.process import file_stream
-from zrun.watch.process.file_events import FileEvent, Operation
-from zrun.watch.steps.training import StepSource, training_of
+from zrun.watch.process.file_events import FileEvent, Operation, real_path
+from zrun.watch.steps.training import training_of
 
 _KEPT_ATTEMPTS: Final = 3
 _MAX_OLDER_BYTES: Final = 10 << 30
@@ -56,9 +58,15 @@ class ReplacementKeeper:
         self._guard = Guard("the preservation of replaced saves", self._rank.warn)
         self._workdir = Path.cwd()
 
-        self._files = dict(tracker.earlier_files)
+        self._session_files = tracker.session_saves.earlier_files
+        self._files = tracker.earlier_files | self._session_files
         """The earlier attempts' files, by the paths that they had when this one began."""
-        self._watched_folders = {path.parent for path, file in self._files.items() if may_hold_training(path, file)}
+        self._had_framework = tracker.handover.uses_framework()
+        self._is_resumed_for_script = self._had_framework or bool(self._session_files)
+        """The job's state returns without the script's own doing."""
+        self._rotating = self._find_rotating() if self._is_resumed_for_script else set()
+        self._saves = {path for path, file in self._files.items() if may_hold_training(path, file)} - self._rotating
+        self._watched_folders = {path.parent for path in self._saves}
         self._origins: dict[Path, Path | None] = {}
         """For each changed path, the first path of the earlier file that is there now, or None if none is."""
         self._loaded: set[Path] = set()
@@ -87,8 +95,12 @@ class ReplacementKeeper:
         elif event.operation in {Operation.WRITE, Operation.MOVE} or event.is_removal:
             # After these errors the operation itself fails, or another rank has just deleted the file.
             with self._guard, file_stream.LOCK, suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-                if self._watched_folders and self._is_plain_loop():  # other jobs must not depend on more I/O
+                if self._watched_folders and self._applies_to(event):  # other jobs must not depend on more I/O
                     self._follow(event)
+
+    def on_ledger_entry(self, entry: Entry) -> None:
+        if entry["event"] == history.PUT_BACK:  # the set-up's deletion is undone
+            self._origins.pop(Path(entry["path"]), None)
 
     def on_failed_write(self, path: Path) -> None:
         if (place := self._places.get(path)) is not None:
@@ -155,35 +167,61 @@ class ReplacementKeeper:
 
     @property
     def _is_training(self) -> bool:
-        return self._tracker.resumption.has_taken_step or training_of(self._rank).protection_reporter.has_early_passes
+        training = training_of(self._rank)
+        has_stepped = self._tracker.resumption.has_taken_step or (training.uses_session and training.step > 0)
+        return has_stepped or training.protection_reporter.has_early_passes
 
     @cached_property
     def _earlier_patterns(self) -> set[str]:
         return set(map(pattern, self._files))
 
     @cached_property
-    def _had_library(self) -> bool:
-        return self._tracker.handover.uses_framework() or bool(replay_calls(self._tracker.entries))
+    def _had_ultralytics(self) -> bool:
+        return bool(replay_calls(self._tracker.entries))
 
-    def _is_plain_loop(self) -> bool:
-        """Otherwise a library runs the training, and restores its best score."""
-        training = training_of(self._rank)
-        return not (self._had_library or training.announces_saves or training.source is StepSource.FRAMEWORK)
+    def _applies_to(self, event: FileEvent) -> bool:
+        """False for zrun's own files, and if a program that restores its best score writes all saves."""
+        is_left_to_program = self._had_ultralytics or training_of(self._rank).announces_saves
+        return not is_left_to_program and self._tracker.recorder.is_tracked(event.target or event.path)
+
+    def _find_rotating(self) -> set[Path]:
+        entries = self._tracker.entries
+        saved = {Path(entry["path"]) for entry in entries if entry["event"] == "saving" and "elsewhere" not in entry}
+        real_folders = {folder: real_path(folder) or folder for folder in {path.parent for path in saved}}
+        deleted = {Path(entry["path"]) for entry in entries if entry["event"] in ("removed", session_saves.REMOVED)}
+        return find_rotating(self._files, {real_folders[path.parent] / path.name for path in saved}, deleted)
+
+    def _has_resumed(self) -> bool:
+        """A captured loop does not count, since zrun restores its best score too."""
+        resumption = self._tracker.resumption
+        return resumption.has_resumed() if self._had_framework else resumption.has_loaded_own()
+
+    def _is_backed_up(self, origin: Path) -> bool:
+        """Whether the file is left to backup_rules.py."""
+        if origin in self._session_files or origin not in self._files:
+            return False
+        return not self._has_resumed() or self._tracker.resumption.has_passed_over(self._files[origin])
 
     def _find_other_saves(self) -> OtherSaves | None:
-        """Return None unless the script has loaded its own checkpoint."""
-        if not self._tracker.resumption.has_loaded_own():
+        """Return None if all files are left to backup_rules.py."""
+        if not (self._session_files or self._has_resumed()):
             return None
 
         progress = (len(self._loaded), self._is_training)
         if self._other_saves is None or self._other_saves[0] != progress:
             # One rank may load for all.
-            loaded = self._loaded | {
-                Path(entry["path"])
-                for entry in self._tracker.ledger.read_attempt()
-                if entry["event"] == "resumed" and "path" in entry
-            }
-            job_folders = (self._workdir, self._tracker.handover.backup_dir.parent.resolve())
+            loaded = (
+                self._rotating
+                | self._loaded
+                | {
+                    Path(entry["path"])
+                    for entry in self._tracker.ledger.read_attempt()
+                    if entry["event"] == "resumed" and "path" in entry
+                }
+            )
+            job_folders = {self._workdir, self._tracker.handover.backup_dir.parent.resolve()}
+            if self._is_resumed_for_script:  # no loaded file shows which folder has the job's general output
+                job_folders |= {path.parent for path in self._saves if path.suffix not in TENSOR_FORMATS}
             self._other_saves = (progress, OtherSaves(self._files, loaded, self._tracker.entries, job_folders))
         return self._other_saves[1]
 
@@ -192,8 +230,8 @@ class ReplacementKeeper:
         has_own_folder = origin.parent in others.folders
         if file is None and not (has_own_folder and (event.is_removal or file_types.may_accompany(origin))):
             return
-        if origin in self._files and self._tracker.resumption.has_passed_over(self._files[origin]):
-            return  # backup_rules.py has kept it
+        if self._is_backed_up(origin):
+            return
         try:
             status = path.lstat()
         except FileNotFoundError:
@@ -279,8 +317,16 @@ class ReplacementKeeper:
         with self._tracker.paused():
             stores = dict.fromkeys(folder.parent for folder in replaced_saves.find_folders(self._read_entries()))
         return [
-            room.SpaceHolder(store, partial(self._free, store), partial(self._free_part, store)) for store in stores
+            room.SpaceHolder(
+                store, partial(self._free, store), partial(self._free_part, store), partial(self._measure, store)
+            )
+            for store in stores
         ]
+
+    def _measure(self, store: Path) -> int:
+        with self._tracker.paused():
+            all_copies = replaced_saves.list_copies(self._read_entries())
+        return sum(replaced_saves.measure(copies) for copies in all_copies if copies.folder.parent == store)
 
     def _read_entries(self) -> list[Entry]:
         with suppress(OSError):

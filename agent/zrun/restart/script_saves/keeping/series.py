@@ -2,6 +2,9 @@
 
 A *series* is the files whose paths differ only in their numbers, such as `out/step-N/model.pt`. Say that a script has
 loaded `out/last.pt`. It is then expected to replace that file, but not `out/best.pt` or those in `out/best/`.
+
+A script under Session, Trainer or Lightning need not load anything. It is expected to replace its framework's
+checkpoints, and the series that it has pruned before.
 """
 
 from collections import defaultdict
@@ -18,6 +21,16 @@ def may_hold_training(path: Path, file: SavedFile) -> bool:
     """False for a log, and for a file in which zrun has seen neither weights nor an optimizer's state."""
     is_unknown = file.holds is None or path.suffix in TENSOR_FORMATS  # a merged adapter goes unrecognized
     return bool(file.kind) and (bool(file.holds) or (file.kind is Kind.STATE and is_unknown))
+
+
+def find_rotating(files: Files, checkpoints: Collection[Path], deleted: Collection[Path]) -> set[Path]:
+    """Return the `files` that are or lie in a framework's `checkpoints`, or are of the series of a `deleted` file."""
+    pruned_patterns = {pattern(path) for path in deleted if path not in files}
+    return {
+        path
+        for path in files
+        if pattern(path) in pruned_patterns or any(root in checkpoints for root in (path, *path.parents))
+    }
 
 
 class OtherSaves:

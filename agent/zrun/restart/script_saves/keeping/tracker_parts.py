@@ -7,6 +7,7 @@ from zrun.formats.script_saves.history import Files
 from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.restart.script_saves.earlier_output.output import EarlierOutput
 from zrun.restart.script_saves.handover import Handover
+from zrun.restart.script_saves.keeping.session_saves import SessionSaves
 from zrun.restart.script_saves.recording.recorder import SaveRecorder
 from zrun.restart.script_saves.resumption.shell import Resumption
 from zrun.watch.rank.context import RankContext
@@ -24,5 +25,6 @@ class TrackerParts(Protocol):
     earlier_output_handler: EarlierOutput
     resumption: Resumption
     recorder: SaveRecorder
+    session_saves: SessionSaves
 
     def paused(self) -> AbstractContextManager[None]: ...
