@@ -8,15 +8,13 @@ import ctypes
 import hashlib
 import platform
 import shutil
-import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Final
 
 from zrun.core import env
 from zrun.core.host import trust
-from zrun.core.host.private_files import make_folder
+from zrun.core.host.compiling import compile_library
 
 _SOURCE: Final = Path(__file__).with_name("crc32.cpp")
 
@@ -49,27 +47,7 @@ def build() -> str:
     compiler = env.get("CXX") or shutil.which("g++") or shutil.which("c++") or shutil.which("clang++")
     if compiler is None:
         return "no C++ compiler (g++, c++, clang++) was found"
-    make_folder(path.parent)
-    if problem := trust.why_untrusted(path.parent):
-        return problem
-
-    # Build in a temporary folder and then rename, so that no job loads a partly written library.
-    build_folder = Path(tempfile.mkdtemp(prefix=".building-", dir=path.parent))
-    library = build_folder / path.name
-    command = [compiler, "-std=c++17", "-O2", "-fPIC", "-shared", str(_SOURCE), "-o", str(library)]
-    try:
-        process = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-        if process.returncode:
-            error_lines = (line for line in process.stderr.splitlines() if "error" in line)
-            first_error = next(error_lines, process.stderr.strip()[-200:])
-            return f"{compiler} exited with code {process.returncode}: {first_error}"
-        library.chmod(0o700)
-        library.rename(path)
-    except OSError as error:
-        return f"{compiler}: {error}"
-    finally:
-        shutil.rmtree(build_folder, ignore_errors=True)
-    return ""
+    return compile_library([compiler, "-std=c++17", "-O2", str(_SOURCE)], path)
 
 
 def main() -> int:

@@ -16,8 +16,6 @@ have to be written into the user's environment.
 import hashlib
 import os
 import shutil
-import subprocess
-import tempfile
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -25,7 +23,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.host import trust
-from zrun.core.host.private_files import make_folder
+from zrun.core.host.compiling import compile_library
 from zrun.core.interpreters import ENTRY
 from zrun.core.ipc.command_folder import CommandFolder
 
@@ -91,12 +89,12 @@ def _library(site: Path = _SITE) -> Path | None:
     """Return the library, which is built on first use, or None if it cannot be built, loaded or trusted."""
     source = _SITE / "keep_path.c"
     digest = hashlib.sha256(source.read_bytes() + bytes(site)).hexdigest()[:12]
-    with suppress(OSError, subprocess.SubprocessError):
+    with suppress(OSError):
         path = trust.cache_folder(exported=True) / f"{_LIBRARY_PREFIX}{os.uname().machine}-{digest}.so"
         if {" ", ":"} & set(str(path)):  # LD_PRELOAD has no way to quote them
             return None
-        if not path.exists():
-            _build(source, site, path)
+        if not path.exists() and compile_library(_compile_command(source, site), path, _BUILD_S):
+            return None
         if trust.why_untrusted(path, exported=True):  # as when another user could replace it
             return None
         if os.statvfs(path).f_flag & os.ST_NOEXEC:  # no library can be loaded from a `noexec` mount
@@ -105,16 +103,8 @@ def _library(site: Path = _SITE) -> Path | None:
     return None
 
 
-def _build(source: Path, site: Path, path: Path) -> None:
-    """Compile the library and move it into place, so that no process can load half of it."""
+def _compile_command(source: Path, site: Path) -> list[str]:
     compiler = next(filter(None, map(shutil.which, ("cc", "gcc", "clang"))), "cc")
-    make_folder(path.parent)
-    with tempfile.TemporaryDirectory(dir=path.parent) as scratch:
-        built = Path(scratch, path.name)
-        command = [compiler, "-shared", "-fPIC", "-nostdlib", "-fno-stack-protector", "-o", str(built), str(source)]
-        # The path is passed as a list of byte values, which needs no quoting in C.
-        command.append(f"-DSITE={','.join(map(str, bytes(site)))}")
-        command.append(f"-DNEEDS_COMMAND={int(site == _SITE)}")
-        subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_BUILD_S, check=True)
-        built.chmod(0o700)
-        built.replace(path)
+    # The path is passed as a list of byte values, which needs no quoting in C.
+    macros = [f"-DSITE={','.join(map(str, bytes(site)))}", f"-DNEEDS_COMMAND={int(site == _SITE)}"]
+    return [compiler, "-nostdlib", "-fno-stack-protector", *macros, str(source)]
