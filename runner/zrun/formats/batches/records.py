@@ -36,6 +36,7 @@ from zrun.core.storage import reads
 
 SEGMENT_BYTES: Final = 1 << 20
 KEPT_SEGMENTS: Final = 3
+_COMPACT: Final = (",", ":")
 _SEGMENT_NAME: Final = re.compile(r"rank-(\d+)\.(\d+)\.batches")
 
 
@@ -94,7 +95,7 @@ class RecordWriter:
 
         `of` is stored as `pass`. It and `samples` are lists that the caller has already encoded as JSON.
         """
-        # `_write_line` adds the closing brace.
+        # This runs twice for each batch. `json.dumps` would encode the samples again, at 0.1 ms for a thousand.
         line = f'{{"batch":"{batch}"'
         if step:
             line += f',"step":{step}'
@@ -106,16 +107,16 @@ class RecordWriter:
             line += f',"stream":{json.dumps(stream)}'
         if of:
             line += f',"pass":{of}'
-        self._append(line)
+        self._append(line + "}")
 
     def renumber(self, was: int, step: int) -> None:
         """Record that the batches filed under the step `was` belong to `step`."""
         if self._written_bytes:  # an empty record has nothing to renumber
-            self._append(f'{{"step":{step},"was":{was}')
+            self._append(json.dumps({"step": step, "was": was}, separators=_COMPACT))
 
     def withdraw(self, step: int) -> None:
         """Record that the batches filed under `step` so far do not belong to it."""
-        self._append(f'{{"step":{step},"withdrawn":true')
+        self._append(json.dumps({"step": step, "withdrawn": True}, separators=_COMPACT))
 
     def read(self) -> "RankRecord":
         """Return what has been written so far, or an empty record while the storage is stalled."""
@@ -135,7 +136,7 @@ class RecordWriter:
             self._storage.post(partial(self._write_line, line))
 
     def _write_line(self, line: str) -> None:
-        """Write a JSON object that still lacks its closing brace. Start a new segment if the current one is full."""
+        """Start a new segment first if the current one is full."""
         with suppress(OSError):
             if self._written_bytes >= SEGMENT_BYTES:
                 self._file.close()
@@ -144,7 +145,7 @@ class RecordWriter:
                 segment_path(self._folder, self._rank, self._segment - KEPT_SEGMENTS).unlink(missing_ok=True)
             if not self._file.is_open():
                 self._file = KeptFile(open_append(segment_path(self._folder, self._rank, self._segment)))
-            self._written_bytes += os.write(self._file.descriptor, f"{line}}}\n".encode())
+            self._written_bytes += os.write(self._file.descriptor, f"{line}\n".encode())
 
     def close(self) -> None:
         if self._storage is not None:
