@@ -45,7 +45,7 @@ Trainer(Model(8, 1), arguments, train_dataset=[{"x": x} for x in torch.randn(99,
 """
 
 
-@pytest.mark.parametrize("launcher", ["torchrun", "warm"])
+@pytest.mark.parametrize("launcher", ["torchrun", "auto"])
 def test_a_restart_reads_the_inherited_files_again_and_is_warned_of_a_pipe(folder, launcher):  # noqa: F811
     folder.write("reads.py", READS)
     folder.write("list", "first\n")

@@ -1,4 +1,4 @@
-"""Only a spec without a stamp is converted, wherever it is stored."""
+"""A spec of an earlier release is converted, wherever it is stored."""
 
 import json
 
@@ -31,6 +31,19 @@ def test_a_spec_names_its_release_and_is_not_converted():
     assert stored.keys() > set(JobSpec.__struct_fields__)
     assert spec_from_dict(upgrade_spec(stored)) == spec
     assert not has_old_choices(upgrade_spec(OLD | {"release": "0.11.0"}))
+
+
+@pytest.mark.parametrize("stamp", [{}, {"release": "0.11.0"}])
+def test_the_launcher_warm_is_read_as_auto(tmp_path, stamp):
+    stored = OLD | stamp | {"launcher": "warm"}
+    run = RunFolder(tmp_path)
+    run.spec_json.write_text(json.dumps(stored))
+    run.job_yaml.write_text("name: old\nrun: t.py\nlauncher: warm\n")
+    (tmp_path / "t.py").touch()
+
+    journaled = upgrade_event(Submitted("old-000000", stored, "/run"), "old-000000").spec
+    specs = [*map(spec_from_dict, (read_stored_spec(run), journaled)), load_job(run.job_yaml)]
+    assert [(spec.launcher, spec.wants_standbys) for spec in specs] == [("auto", True)] * 3
 
 
 def test_every_stored_copy_is_converted_and_no_file_changes(tmp_path):

@@ -37,12 +37,14 @@ def upgrade_spec(stored: dict[str, Any]) -> dict[str, Any]:
     The result gets no stamp, because it may still lack fields. Converting it again changes nothing.
     """
     if not stored or is_stamped(stored):
-        return stored
+        return upgrade_posted_spec(stored)
     return _with_defaults(upgrade_posted_spec(stored), _DEFAULTS_OF_0_10) | {"has_own_seed": False}
 
 
 def upgrade_posted_spec(fields: dict[str, Any]) -> dict[str, Any]:
     """Like `upgrade_spec`, for a spec that a client sends. The fields that it leaves out get today's defaults."""
+    if fields.get("launcher") == "warm":  # up to 0.11.0, this was another word for the default
+        fields = fields | {"launcher": "auto"}
     if is_stamped(fields):
         return fields
     spec = dict(fields)

@@ -584,8 +584,8 @@ JOB: Final = Block(
         ),
         Field(
             "launcher",
-            choice("auto", "warm", "torchrun", "exec"),
-            "How zrun starts the ranks. `auto` and `warm` use standbys for a restart. `torchrun` uses torchrun for "
+            choice("auto", "torchrun", "exec", renamed={"warm": "auto"}),
+            "How zrun starts the ranks. `auto` uses standbys for a restart. `torchrun` uses torchrun for "
             "every attempt. With `exec`, `run` is a program or a shell script, which zrun starts once per rank.",
         ),
         Field(

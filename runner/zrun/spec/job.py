@@ -14,7 +14,7 @@ import msgspec
 from zrun.core.release import stamp, without_stamp
 from zrun.core.strings import credentials
 
-Launcher = Literal["auto", "warm", "torchrun", "exec"]
+Launcher = Literal["auto", "torchrun", "exec"]
 NODE_CHECK_S: Final = 60.0
 GATHER_S: Final = 5.0
 STOP_GRACE_S: Final = 120.0
@@ -458,7 +458,7 @@ class JobSpec(_Data, frozen=True):
 
     @property
     def wants_standbys(self) -> bool:
-        return self.standby.enabled and self.launcher in ("auto", "warm") and self.numa_binding == "off"
+        return self.standby.enabled and self.launcher == "auto" and self.numa_binding == "off"
 
 
 def apply_observe(spec: JobSpec) -> JobSpec:

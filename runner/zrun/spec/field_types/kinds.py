@@ -135,13 +135,14 @@ def with_explicit_flag(kind: ScalarKind, default: Any) -> ScalarKind:
     )
 
 
-def choice(*words: str) -> ScalarKind:
-    """An enum of `words`."""
+def choice(*words: str, renamed: dict[str, str] | None = None) -> ScalarKind:
+    """An enum of `words`. `renamed` translates the words that job files of earlier releases may have."""
+    translations = renamed or {}
 
     def parse(text: str) -> str:
-        if (word := find_word(text, words)) is None:
+        if (word := find_word(text, [*words, *translations])) is None:
             raise Wrong(f"{quoted(text)} is not a valid choice", suggest_closest(text, words))
-        return word
+        return translations.get(word, word)
 
     return ScalarKind(" | ".join(words), parse, {"enum": list(words)})
 
