@@ -479,7 +479,6 @@ def test_describe_shows_the_spec_and_the_limits_in_force(site: Site) -> None:
     assert shown["spec"]["restart"]["max_restarts"] == 10
     assert {x["name"] for x in shown["effective_limits"]} >= {"setup", "first_step", "step", "save", "exit"}
     assert shown["limits"]["exit"] == "60 s (auto: then a suspect, which is killed after 10 min without work)"
-    assert shown["not_in_force"] == []
 
 
 @pytest.mark.parametrize("seed", [0, 1])

@@ -7,6 +7,8 @@ from tests.golden import answers
 from tests.support.golden.releases import without_new_fields
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob(f"*/{answers.FILE}"))
+REMOVED_KEYS = {"describe": [".not_in_force"]}
+"""The upgrade notes name these."""
 
 
 @pytest.mark.extended
@@ -16,6 +18,6 @@ def test_each_command_answers_as_the_release_did(release):
     for command, then in answers.read(release).items():
         now = today[command]
         assert now["status"] == then["status"], command
-        assert sorted(set(then["keys"]) - set(now["keys"])) == [], command
+        assert sorted(set(then["keys"]) - set(now["keys"])) == REMOVED_KEYS.get(command, []), command
         if "values" in then:
             assert without_new_fields(now["values"], then["values"]) == then["values"], command

@@ -34,4 +34,5 @@ def test_no_route_has_lost_a_key_of_its_answer():
     files = Path(__file__).parent.glob("*/response-keys.txt.xz")
     released = {fact for path in files for fact in lzma.decompress(path.read_bytes()).decode().splitlines()}
     assert released
-    assert sorted(released - interface.response_keys()) == []
+    removed = ["GET /api/jobs/{job}/describe 200 .not_in_force"]  # the upgrade notes name it
+    assert sorted(released - interface.response_keys()) == removed

@@ -507,7 +507,7 @@ def test_describe_shows_the_resolved_settings(make_run: MakeRun, capsys: Capture
     shown = capsys.readouterr().out
     assert "name: gpt2" in shown
     assert main(["describe", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["not_in_force"] == []
+    assert json.loads(capsys.readouterr().out)["dir"] == str(folder.root)
 
 
 def test_init_writes_a_file_that_check_accepts_and_never_overwrites(

@@ -190,8 +190,7 @@ class JobViews:
         limits = [
             EffectiveLimit(name=limit.name, seconds=limit.seconds, source=limit.source) for limit in self._limits()
         ]
-        # `not_in_force` is always empty, but is part of the released JSON format.
-        return {**self.status(), "spec": spec_to_dict(spec), "effective_limits": limits, "not_in_force": []}
+        return {**self.status(), "spec": spec_to_dict(spec), "effective_limits": limits}
 
     def _with_timestamps(self, view: _Dated) -> _Dated:
         """Fill in the journal's timestamps. The view may list only the latest attempts and incidents."""

@@ -630,11 +630,10 @@ class EffectiveLimit(TypedDict):
 
 
 class JobDescription(JobStatus):
-    """The status object with the resolved job file. `not_in_force` is always empty."""
+    """The status object with the resolved job file."""
 
     spec: dict[str, Any]
     effective_limits: list[EffectiveLimit]
-    not_in_force: list[str]
 
 
 class RankGrid(TypedDict):

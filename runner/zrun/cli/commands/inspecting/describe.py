@@ -33,8 +33,7 @@ def describe(target: Target, as_json: bool) -> int:
     if as_json:
         details: dict[str, Any] = {"dir": folder, "plan": comparison, "attributes": attributes}
         details["versions"] = msgspec.to_builtins(versions)
-        # `not_in_force` is always empty here, but is part of the released JSON format.
-        console.put_json({**status_json, "spec": spec, "not_in_force": [], **details})
+        console.put_json({**status_json, "spec": spec, **details})
         return 0
 
     console.put("\n".join(describe_status(status)))
