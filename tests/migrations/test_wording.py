@@ -35,6 +35,7 @@ def test_a_verdict_without_a_code_tells_of_an_expired_wait(tmp_path, verdict, ha
 def test_a_verdict_without_a_code_tells_of_a_suspected_hang(tmp_path):
     run = stored_run(tmp_path, state="RUNNING", reason="suspected: rank 1 missing; not proved")
     assert run.read_verdict()["reason_code"] == "suspected"
+    assert run.status()["reason"].endswith("; last known: suspected hang: rank 1 missing; not proved")
 
 
 def test_an_old_log_of_events_is_retold_as_before():

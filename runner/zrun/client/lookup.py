@@ -33,7 +33,7 @@ from zrun.core.states import FINAL, JobState
 from zrun.core.storage import reads
 from zrun.decisions.views.decoding import StatusView, decode_status
 from zrun.decisions.views.no_contact import show_no_contact
-from zrun.migrations.wording import add_reason_code
+from zrun.migrations.wording import add_reason_code, upgrade_reason
 
 if TYPE_CHECKING:
     from zrun.client.http import Client
@@ -215,7 +215,8 @@ class Target:
             changes = {"condition": INTERRUPTED, "hint": self.resume_hint()}
             why = "interrupted: no coordinator is alive"
 
-        last_known = f"{why}; last known: {verdict.get('reason') or verdict.get('state')}" if verdict else ""
+        last_reason = upgrade_reason(str(verdict.get("reason") or verdict.get("state")))
+        last_known = f"{why}; last known: {last_reason}" if verdict else ""
         reason = "; ".join(filter(None, [self.crash_loop(), last_known]))
         return changes | {"reason": reason or "no status reported yet", "reason_code": None}
 

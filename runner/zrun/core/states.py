@@ -70,6 +70,7 @@ UNCHARGED: Final = frozenset({FaultClass.REFUSAL, FaultClass.EXIT})
 """The classes that are no faults, and that a job file cannot name."""
 REQUESTED: Final = "asked for"
 """The cause of an attempt started by a launch or `zrun resume`. Scripts see it in ZRUN_RESTART_CAUSE."""
+SUSPECTED_HANG: Final = "suspected hang"
 DIFFERENT_PATHS: Final = "the ranks took different paths"
 """Messages say this in place of a fault class, when ranks disagree."""
 

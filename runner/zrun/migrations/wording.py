@@ -1,11 +1,11 @@
-"""Recovers the facts that releases up to 0.10.0 stored only as the wording of a message.
+"""Recovers the facts that earlier releases stored only as the wording of a message.
 
 The texts here are those that these releases wrote. They stay as they are when today's messages change.
 """
 
 from typing import Any, Final
 
-from zrun.core.states import ReasonCode
+from zrun.core.states import SUSPECTED_HANG, ReasonCode
 
 _CODE_BY_START: Final = {"suspected: ": ReasonCode.SUSPECTED, "placement.wait expired": ReasonCode.WAIT_EXPIRED}
 
@@ -18,6 +18,11 @@ def _find_reason_code(reason: str) -> ReasonCode | None:
     if "; waiting for the workers on " not in reason:
         return None
     return ReasonCode.AWAITING_CLEANUP if reason.endswith("the script's cleanup") else ReasonCode.AWAITING_EXITS
+
+
+def upgrade_reason(reason: str) -> str:
+    """Up to 0.11.0, the commands showed a suspected hang in other words than those that were stored."""
+    return SUSPECTED_HANG + reason.removeprefix("suspected") if reason.startswith("suspected: ") else reason
 
 
 def add_reason_code(stored: dict[str, Any]) -> dict[str, Any]:

@@ -103,7 +103,7 @@ def test_an_exit_on_another_node_explains_a_lost_peer():
 def test_an_observed_job_reports_the_groups():
     stall = structs.replace(suspects(1, provable=True), kind="mismatched", paths=SIZES.paths)
     job = running(spec_of(observe=True)).given(stall).job
-    assert job.reason.startswith("suspected: the ranks took different paths: ranks 0, 2 in ")
+    assert job.reason.startswith("suspected hang: the ranks took different paths: ranks 0, 2 in ")
 
 
 def test_a_short_list_keeps_every_side():

@@ -17,9 +17,9 @@ from zrun.core.diagnosis.dcp_errors import CHECKPOINT_EXCEPTION
 from zrun.core.diagnosis.device_errors import DEVICE_CODES
 from zrun.core.diagnosis.error_codes import ErrorCode
 from zrun.core.diagnosis.user_code import format_call
-from zrun.core.states import FaultClass, name_fault
+from zrun.core.states import SUSPECTED_HANG, FaultClass, name_fault
 from zrun.core.strings.formatting import format_list, format_ranks
-from zrun.decisions.views.account import SUSPECTED_HANG, is_cause_cut, state_cause
+from zrun.decisions.views.account import is_cause_cut, state_cause
 from zrun.decisions.views.schema import IncidentSummary
 
 _MAX_FRAMES: Final = 4

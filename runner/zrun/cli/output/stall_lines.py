@@ -5,9 +5,10 @@ from datetime import datetime
 from typing import Final
 
 from zrun.cli.output.verdict_rows import format_message
+from zrun.core.states import SUSPECTED_HANG
 from zrun.core.strings.formatting import format_duration, format_ranks_with
 from zrun.decisions.hang.stall_terms import USUAL_FACTOR, Activity
-from zrun.decisions.views.account import BUSY_PAUSE_S, IDLE_PAUSE_S, SUSPECTED_HANG
+from zrun.decisions.views.account import BUSY_PAUSE_S, IDLE_PAUSE_S
 from zrun.decisions.views.schema import StallStatus
 
 _FIRST_REPEAT_S: Final = 120.0

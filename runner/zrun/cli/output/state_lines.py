@@ -13,9 +13,9 @@ from zrun.cli.output.display import Display
 from zrun.cli.output.incident_text import first_line, list_details
 from zrun.cli.output.stall_lines import StallLines
 from zrun.cli.output.verdict_rows import format_message
-from zrun.core.states import FINAL, FaultClass, JobState, ReasonCode
+from zrun.core.states import FINAL, SUSPECTED_HANG, FaultClass, JobState, ReasonCode
 from zrun.core.strings.formatting import format_duration, format_ranks
-from zrun.decisions.views.account import SUSPECTED_HANG, is_notable, without_cause
+from zrun.decisions.views.account import is_notable, without_cause
 from zrun.decisions.views.decoding import StatusView, last_incident
 from zrun.decisions.views.schema import IncidentSummary, StallStatus
 

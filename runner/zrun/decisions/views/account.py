@@ -16,7 +16,6 @@ IDLE_PAUSE_S: Final = 10.0
 """A suspected hang is announced after this long, or after BUSY_PAUSE_S if the suspect appears to be working."""
 BUSY_PAUSE_S: Final = 30.0
 """Shorter pauses are common on a busy machine, so they are recorded but not announced."""
-SUSPECTED_HANG: Final = "suspected hang"
 _LONGEST_CAUSE: Final = 200
 COST_PARTS: Final = {
     "detection_s": "detection",
@@ -107,7 +106,6 @@ def with_cause(reason: str, incident: IncidentFields) -> str:
     """Replace the incident's stored headline in a job's reason with the line that all views show."""
     if not incident["headline"]:
         return reason
-    reason = reason.replace(f"suspected: {incident['headline']}", f"{SUSPECTED_HANG}: {incident['headline']}")
     return reason.replace(incident["headline"], state_cause(incident))
 
 

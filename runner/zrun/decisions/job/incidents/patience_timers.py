@@ -5,7 +5,7 @@
 3. It is idle again. BUSY runs on, and PATIENCE continues with what was left of it (`patience_left_s`).
 """
 
-from zrun.core.states import ReasonCode
+from zrun.core.states import SUSPECTED_HANG, ReasonCode
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.faults import BUSY, PATIENCE
 from zrun.decisions.job.state import Incident
@@ -45,4 +45,4 @@ def announce_suspicion(context: EventContext, incident: Incident, plan: str, *, 
     """Make a suspected hang the job's reason. `plan` says what zrun does about it, in parentheses if `is_aside`."""
     incident.plan = plan
     remark = f" ({plan})" if is_aside else f"; {plan}"
-    context.set_reason(f"suspected: {incident.headline}{remark}", ReasonCode.SUSPECTED)
+    context.set_reason(f"{SUSPECTED_HANG}: {incident.headline}{remark}", ReasonCode.SUSPECTED)
