@@ -120,15 +120,16 @@ def test_a_save_that_failed_must_be_reported() -> None:
 
 
 @pytest.mark.parametrize(
-    ("injected_at", "reason", "passes"), [(10, "because", True), (6, "because", False), (10, "a crash", False)]
+    ("injected_at", "code", "passes"),
+    [(10, "last-save-failed", True), (6, "last-save-failed", False), (10, None, False)],
 )
-def test_a_job_may_fail_only_for_the_last_save_that_the_drill_has_spoiled(injected_at, reason, passes):
+def test_a_job_may_fail_only_for_the_last_save_that_the_drill_has_spoiled(injected_at, code, passes):
     events = [
         {"decision": "save-failed", "attempt": 1, "step": 10, "error": "disk full: …"},
         {"event": "RiskReported", "attempt": 1, "risk": {"code": "last-save-failed", "what": "because"}},
     ]
     run = ran(traced((1, 10)), state="FAILED", came=came(injected_at, 6.0), events=events)
-    run.verdict["reason"] = reason
+    run.verdict["reason_code"] = code
     found = one("disk-full:step=6", run)
     assert (problems(CALM, run, [found], compare(CALM.run_trace, run.run_trace)) == []) is passes
     assert ("and so did the job" in found.summary) is passes

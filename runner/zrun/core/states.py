@@ -43,6 +43,8 @@ class ReasonCode(StrEnum):
     """The reason says no more than why the job is to stop."""
     WAIT_EXPIRED = "wait-expired"
     """The job ends, because it has waited for missing nodes for all of `placement.wait`."""
+    LAST_SAVE_FAILED = "last-save-failed"
+    """The scripts have all ended well, but their trained weights are not stored."""
 
 
 class FaultClass(StrEnum):

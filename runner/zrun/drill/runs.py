@@ -19,14 +19,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
-from zrun.core.diagnosis.risks import LAST_SAVE_FAILED
 from zrun.core.errors import Exit, UsageError
 from zrun.core.host import private_files
 from zrun.core.interpreters import own_command
 from zrun.core.ipc.injected_faults import Drill
 from zrun.core.lenient_json import parse_objects, read_json
 from zrun.core.run_dir import RunFolder
-from zrun.core.states import FINAL, JobState
+from zrun.core.states import FINAL, JobState, ReasonCode
 from zrun.core.storage import reads
 from zrun.drill.external_faults import ExternalInjector, find_run
 from zrun.drill.faults import ScheduledFault, injected_faults
@@ -110,9 +109,7 @@ class RunResult:
         failures = [event for event in self.events if event.get("decision") == "save-failed"]
         if not failures or (failures[-1].get("attempt"), failures[-1].get("step")) not in injected:
             return False
-        risks = [event["risk"] for event in self.events if event.get("event") == "RiskReported"]
-        reason = str(self.verdict.get("reason"))
-        return any(risk["code"] == LAST_SAVE_FAILED and reason.startswith(risk["what"]) for risk in risks)
+        return self.verdict.get("reason_code") == ReasonCode.LAST_SAVE_FAILED
 
     @property
     def state(self) -> str:

@@ -17,7 +17,7 @@ def test_the_script_finishes_and_the_job_then_fails_without_a_restart():
     play = running().given(FAILED, After(5.0))
     assert play.job.stage is Stage.RUNNING
     job = play.given(heard("a", "finished", 1, step=40), After(5.0)).job
-    assert (job.stage, job.reason) == (Stage.FAILED, FAILED.risk.what)
+    assert (job.stage, job.reason, job.reason_code) == (Stage.FAILED, FAILED.risk.what, "last-save-failed")
     assert (len(job.attempts), job.resume_risks) == (1, [])
 
     play.given(asks("resume"), heard("a", "idle", 1), heard("a", "running", 2), heard("a", "finished", 2, step=40))

@@ -107,7 +107,9 @@ def advance_stopping(context: EventContext) -> None:
     # zrun itself has requested this stop, because a rank reported that a resume was or would be wrong.
     if (risk := attempt.fatal_risk) is not None:
         _close_attempt(context, attempt, "fault", own_incident)
-        end_job_after_persisting(context, Conclusion(Stage.FAILED, _explain_fatal_risk(context, risk)))
+        code = ReasonCode.LAST_SAVE_FAILED if risk.code == LAST_SAVE_FAILED else None
+        conclusion = Conclusion(Stage.FAILED, _explain_fatal_risk(context, risk), reason_code=code)
+        end_job_after_persisting(context, conclusion)
         return
 
     # The script has reached its end while SIGTERM was held back for its next save.
