@@ -162,6 +162,8 @@ class Ending(msgspec.Struct, frozen=True):
     """For a stop that was requested after a fault: how long the kill waits for a save in the script's cleanup."""
     spares_work: bool = False
     """After Ctrl-C at a terminal: `within_s` counts from the script's last work or output."""
+    blamed: tuple[int, ...] = ()
+    """The ranks whose own failure `why` describes."""
 
 
 class CommonStep(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ from tests.support.agent.node_machine import Play, ending, exited, heartbeat
 from zrun.agent.decisions import actions as a
 from zrun.agent.decisions import events as e
 from zrun.core.diagnosis.failure import FailureKind
-from zrun.wire.order import End
+from zrun.wire.order import End, Ending, JobOrder
 from zrun.wire.report import Doing
 
 
@@ -170,6 +170,15 @@ def test_a_secondary_failure_is_annotated_with_the_rank_that_failed_first() -> N
     play.say(exited(1, signal="SIGKILL"), e.CleanupFinished([]))
     assert isinstance(play, Told)
     assert play.told[0] == "exited on its own; the attempt ended because of why"
+
+
+def test_a_blamed_rank_is_not_pointed_to_its_own_error() -> None:
+    play = Told().running()
+    order = JobOrder(ending=Ending(End.KILL, 10.0, "why", blamed=(0,)), attempt=1)
+    play.say(note("last-words", rank=0, final=True), exited(0, 1), e.OrderReceived(order))
+    play.say(exited(1, signal="SIGKILL"), e.CleanupFinished([]))
+    assert isinstance(play, Told)
+    assert play.told.keys() == {1}
 
 
 def test_a_successful_rank_gets_no_log_note() -> None:

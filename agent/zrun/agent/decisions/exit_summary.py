@@ -12,23 +12,25 @@ from zrun.core.diagnosis.failure import Failure, FailureKind
 
 def drive_last_lines(state: NodeState) -> None:
     """Emit one summary per exited rank, as soon as it is known."""
-    why = state.record.ending.why if state.record.ending is not None else ""
+    ending = state.record.ending
+    why = ending.why if ending is not None else ""
     # These are the node's ranks, or the script's own workers if their group has failed.
     for worker in state.record.accountable_workers.values():
         if worker.summary_written or worker.alive:
             continue
         failure = failure_of(worker, state.node, job_failing=True, why=why)
-        text = last_line(worker, failure, why, over=state.record.is_cleanup_done)
+        is_blamed = ending is not None and worker.rank in ending.blamed
+        text = last_line(worker, failure, why, over=state.record.is_cleanup_done, is_blamed=is_blamed)
         if text:
             worker.summary_written = True
             state.pending_actions.append(AppendRankLog(worker.rank, text))
 
 
-def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: bool) -> str:
+def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: bool, is_blamed: bool) -> str:
     """Return the summary of a rank that has exited, or "" if there is nothing to add to its log so far.
 
     `why` is the reason for which the attempt ends, or "" if that is unknown. `over` says that all of the node's ranks
-    have exited.
+    have exited, and `is_blamed` that `why` is this rank's own failure.
     """
     because = f": {why}" if why else ""
     if worker.died_after_success and ended_by_us(worker):
@@ -50,7 +52,5 @@ def last_line(worker: WorkerRecord, failure: Failure | None, why: str, *, over: 
     if worker.error_report is None and worker.exit_code:
         return f"exited with code {worker.exit_code}, not ended by zrun"
 
-    # The rank's own error is in its log. Point to the root cause if that lies elsewhere. After a fault, `why` begins
-    # with the rank or ranks that the coordinator blames.
-    is_root_cause = why.startswith((f"rank {worker.rank}:", "ranks "))
-    return f"exited on its own; the attempt ended because of {why}" if over and why and not is_root_cause else ""
+    # The rank's own error is in its log. Point to the root cause if that lies elsewhere.
+    return f"exited on its own; the attempt ended because of {why}" if over and why and not is_blamed else ""

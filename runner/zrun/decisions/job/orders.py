@@ -28,7 +28,7 @@ from zrun.decisions.job.membership.node_faults import nodes_under_start_check
 from zrun.decisions.job.membership.nodes import is_member
 from zrun.decisions.job.persist import is_writer, should_write_early
 from zrun.decisions.job.recovery.late_errors import is_stopped_undecided
-from zrun.decisions.job.state import AttemptRecord, Job, Member, NodeAssignment
+from zrun.decisions.job.state import AttemptRecord, Incident, Job, Member, NodeAssignment
 from zrun.decisions.transitions import ACTIVE_STAGES, TRAINING, Stage
 from zrun.spec.job import STOP_GRACE_S
 from zrun.wire.blocks import NO_BLOCKS, BlockStatus
@@ -265,13 +265,22 @@ def _ending(job: Job) -> Ending:
             spares_work=stop.spares_work,
         )
 
-    if job.spec is not None and job.spec.observe and incident is not None:
-        user_set_grace = job.spec.stop_grace_s != STOP_GRACE_S
-        return Ending(End.TERM, job.spec.stop_grace_s if user_set_grace else TORCHRUN_GRACE_S, incident.headline)
+    if incident is None:
+        return Ending(End.KILL, KILL_S, job.reason)
+    blamed = _blamed_ranks(incident)
+    if job.spec is not None and job.spec.observe:
+        grace_s = TORCHRUN_GRACE_S if job.spec.stop_grace_s == STOP_GRACE_S else job.spec.stop_grace_s
+        return Ending(End.TERM, grace_s, incident.headline, blamed=blamed)
     # With `keep`, the ranks may first finish a snapshot, because another attempt may follow the fault.
-    return Ending(
-        End.KILL, KILL_S, incident.headline if incident is not None else job.reason, keep=incident is not None
-    )
+    return Ending(End.KILL, KILL_S, incident.headline, keep=True, blamed=blamed)
+
+
+def _blamed_ranks(incident: Incident) -> tuple[int, ...]:
+    """Return the ranks whose own failure is the incident's headline, and not just a symptom of what that names."""
+    verdict = incident.verdict
+    if verdict is None or incident.awaits_cause or verdict.paths or verdict.fault is FaultClass.HARDWARE:
+        return ()
+    return verdict.alike
 
 
 def _blocks(job: Job) -> BlockStatus | None:
