@@ -1,6 +1,7 @@
 """The release of this code, and the *stamp* by which a stored record names the release that has written it.
 
-A reader of old data goes by the stamp, or by the record's format version, and never by a missing key.
+A reader of old data goes by the stamp, or by the record's format version. Only in a part of a rank's saved state,
+which has neither, does a missing key tell of an earlier release.
 
 The release is a constant, because `importlib.metadata` is slow, and a rank's interpreter may lack zrun's metadata.
 """

@@ -7,7 +7,7 @@ from zrun.core.batches.data_cursor import DataCursor
 from zrun.core.storage.path import StoragePath
 
 SESSION_KEY: Final = "session/record"
-"""Where a save has `Progress.session`. Earlier releases ignore a key with a slash that they do not know."""
+"""Where a save has `Progress.session`."""
 
 
 @dataclass(slots=True)
@@ -24,9 +24,9 @@ class Progress:
     strategy: str = ""
     """How the model is distributed, such as "ddp" or "fsdp"."""
     session: dict[str, Any] = field(default_factory=dict)
-    """Since 0.8.0, a Session's `seed` from its script, its `updates`, and the audit's record of its `variables`.
+    """A Session's `seed` from its script, its `updates`, and the records of its `variables` and `optimizer` settings.
 
-    Since 0.11.0, also the record of its `optimizer` settings.
+    A save of an earlier release may lack any of them.
     """
     rng: str | None = None
     """In a restored progress, the `rng` with which a Session has saved it."""

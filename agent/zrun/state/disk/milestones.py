@@ -21,7 +21,7 @@ from zrun.formats.checkpoint.summaries import RETENTION_MARK
 from zrun.watch.errors import failed_writes
 
 MARK: Final = RETENTION_MARK
-"""Its value has the fields of the RetentionPolicy. Earlier releases ignore a key with a slash that they do not know."""
+"""Its value has the fields of the RetentionPolicy."""
 _FREED_WITHIN_S: Final = 10.0
 """ZFS and Lustre free a deleted file's blocks some seconds later."""
 
