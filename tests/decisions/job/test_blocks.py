@@ -32,6 +32,10 @@ def test_each_node_gets_the_status_of_the_whole_job():
     assert (play.done().attempt, play.job.attempts[0].cleanup_cut) == (2, "it was idle")
 
 
+def test_the_order_to_end_names_the_blamed_rank():
+    assert order(failed()).ending.blamed == (2,)
+
+
 def test_the_save_of_a_lost_node_holds_nobody():
     play = failed().given(silent("b"))
     assert (order(play).ending.how, order(play).blocks) == (End.KILL, None)
