@@ -7,7 +7,7 @@ from tests.golden import answers
 from tests.support.golden.releases import without_new_fields
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob(f"*/{answers.FILE}"))
-REMOVED_KEYS = {"describe": [".not_in_force"]}
+REMOVED_KEYS = {"describe": ["[].not_in_force"]}
 """The upgrade notes name these."""
 
 
