@@ -96,7 +96,9 @@ class Selection:
 
         required = find_required(config, shard_by_test)
         if tiers.is_whole_suite(config) and (missing := set().union(*required).difference(collected)):
-            raise pytest.UsageError(f"the manual's table of combinations relies on tests that do not exist: {sorted(missing)}")
+            raise pytest.UsageError(
+                f"the manual's table of combinations relies on tests that do not exist: {sorted(missing)}"
+            )
         groups = [[test for test in group if test in shard_by_test] for group in required]
         seconds = release.estimate_durations(long_tests, durations.read_durations(config))
         chosen = release.choose(seconds, in_ci=in_ci, groups=list(filter(None, groups)))
