@@ -47,8 +47,10 @@ _NAMED: Final = tuple(
 )
 """The pairs in a line of shell, a URL's query or JSON. They only look ahead, so that a value may hold another pair."""
 _QUERY: Final = r"\?[\w.-]+="
+_URL_USER: Final = r"""(?:\(secret:\w+\)|[^\s/:?"'])*(?<!\(secret)"""
+"""It may be a reference, as for a token, whose colon begins no password."""
 _URL_PASSWORD: Final = re.compile(
-    rf"""://[^\s/:?"']*:(?!\d+{_QUERY})(?P<value>[^\s/"'][^\s/@"']*(?:@(?:(?!{_QUERY})[^\s/"'])*)?)@(?!sha256:)"""
+    rf"""://{_URL_USER}:(?!\d+{_QUERY})(?P<value>[^\s/"'][^\s/@"']*(?:@(?:(?!{_QUERY})[^\s/"'])*)?)@(?!sha256:)"""
 )
 """The password ends at the last `@` before the path or the query."""
 _KNOWN_FORMAT: Final = re.compile(
