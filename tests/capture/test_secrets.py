@@ -47,6 +47,19 @@ def test_a_replaced_credential_takes_the_place_of_the_saved_one(declare):
     assert Graph.from_state_dict(state)[0].nodes[0]["members"] == {"login": "me:second-credential"}
 
 
+def test_a_replaced_password_never_gives_way_to_that_of_another_url(declare):
+    names = {value: name_for("url_password", value) for value in ("old-of-db", "new-of-db", "of-the-cache")}
+    for value in ("old-of-db", "of-the-cache"):
+        declare(value, names[value], is_redacted=False)
+    stored = encode(["mysql://me:old-of-db@db", "redis://:of-the-cache@cache"], "urls")
+
+    env.set_or_unset(dict.fromkeys(names.values()))
+    for value in ("new-of-db", "of-the-cache"):
+        declare(value, names[value], is_redacted=False)
+    expected = [f"mysql://me:(secret:{names['old-of-db']})@db", "redis://:of-the-cache@cache"]
+    assert decode(stored, {}.__getitem__) == expected
+
+
 def settings(password):
     """Only some of the values are the password, although all are or have the first one's word."""
     named = {"password": password, "url": f"postgresql://admin:{password}@host/admin", "line": f"--password={password}"}

@@ -60,10 +60,10 @@ def reveal_in_state(text: str) -> str:
     from zrun.core.strings import credentials  # most ranks never need its patterns
 
     # A credential's name has its value's digest. If the job has been given a new value, only the label is the same.
-    by_label = {credentials.label_of(name): value for name, value in given_credentials().items()}
-    replaced = {
-        name: by_label[label]
-        for name in credentials.REFERENCE.findall(text)
-        if (label := credentials.label_of(name)) in by_label
-    }
+    replaced = {}
+    for name in credentials.REFERENCE.findall(text):
+        label = credentials.label_of(name)
+        values = [value for given, value in given_credentials().items() if credentials.label_of(given) == label]
+        if len(values) == 1:  # the passwords of several URLs share a label, and none may go to another's host
+            replaced[name] = values[0]
     return resolve_secret_references(text, replaced | env.snapshot() | declared_secrets())
