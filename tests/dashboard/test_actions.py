@@ -5,6 +5,7 @@ import signal
 from contextlib import closing
 from datetime import UTC, datetime
 
+import psutil
 import pytest
 from msgspec import structs
 from playwright.sync_api import expect
@@ -263,7 +264,9 @@ def test_the_time_of_a_freeze_in_which_the_job_has_trained_is_no_hang(show, open
     node.has_voice.clear()
     show.served.process.send_signal(signal.SIGSTOP)
     result = confirm(page)
+    expect(result).to_contain_text("sent, and not answered yet")
     page.wait_for_timeout(FROZEN_S * 1000)
+    assert psutil.Process(show.served.process.pid).status() == psutil.STATUS_STOPPED, "another SIGCONT has come"
     act.frozen = 2001
     show.served.process.send_signal(signal.SIGCONT)
     eventually(lambda: show.now()["state"] != "RUNNING", "the request")
