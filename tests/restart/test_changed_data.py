@@ -11,6 +11,8 @@ from tests.worker.hooked import install
 
 from zrun.formats.inputs import record
 from zrun.formats.inputs.comparison import find_changes_of_first_node
+from zrun.restart.child_saves import hooks as child_hooks
+from zrun.restart.child_saves import writer as child_writer
 from zrun.restart.inputs import callers, data_sets, hooks, recorder
 from zrun.restart.script_saves import contents, native_files
 
@@ -77,6 +79,26 @@ def test_a_file_of_torch_save_without_weights_is_data_unless_the_job_saves_it(jo
     else:
         torch.save({key: torch.ones(rows)}, name)
     job.stops(f"{name} was edited") if is_edit else job.restarts()
+
+
+def test_a_file_that_a_spawned_child_saves_is_no_input(job, monkeypatch):
+    monkeypatch.setattr(child_writer, "report_save", lambda *_: None)
+    torch.save(torch.zeros(4), "replay.pt")
+    job.start()
+    torch.load("replay.pt")
+    child_hooks._save(None, torch.save, torch.ones(4), "replay.pt")
+    job.restarts()
+
+
+@pytest.mark.parametrize(("folder", "is_edit"), [("pretraining", False), (".", True)])
+def test_a_file_of_torch_save_beside_a_checkpoint_is_a_part_of_it(job, folder, is_edit):
+    Path(folder).mkdir(exist_ok=True)
+    torch.save(torch.nn.Linear(1, 1).state_dict(), f"{folder}/net.pt")
+    torch.save(torch.zeros(4), f"{folder}/rng.pt")
+    job.start()
+    read_all([f"{folder}/net.pt", f"{folder}/rng.pt"])
+    torch.save(torch.ones(4), f"{folder}/rng.pt")
+    job.stops("rng.pt was edited") if is_edit else job.restarts()
 
 
 def test_nor_is_a_file_that_the_job_reads_again_after_a_change(job):

@@ -505,6 +505,15 @@ def test_a_table_that_another_run_of_the_script_rewrites_is_no_edit(job, script,
     assert any(name in warning for warning in job.warnings) != is_edit
 
 
+@pytest.mark.parametrize(("size", "is_edit"), [(100, False), (2 << 20, True)])
+def test_nor_is_a_binary_table_unless_it_is_large(job, size, is_edit):
+    Path("scores.pkl").write_bytes(bytes(size))
+    job.start()
+    use("scores.pkl")
+    run_sibling(job, "train.py", "scores.pkl")
+    job.stops("scores.pkl was edited") if is_edit else job.restarts()
+
+
 def test_settings_that_an_earlier_run_has_written_can_be_edited(job):
     run_sibling(job, "train.py", "settings.yaml")
     job.start()

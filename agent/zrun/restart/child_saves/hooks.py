@@ -3,6 +3,7 @@
 Most children, like a loader's workers, call neither. So writer.py, which records the calls, is imported on demand.
 """
 
+import os
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
@@ -66,8 +67,11 @@ def _save(rank: "RankContext | None", original: Callable[..., Any], /, *args: An
     if _may_be_child(rank) and not _guard.disabled:
         with _guard:
             from zrun.restart.child_saves import writer
+            from zrun.restart.inputs import hooks as input_hooks
 
             # The call is `torch.save(obj, f)`, with either argument by position or by name.
             arguments = dict(zip(("obj", "f"), args, strict=False)) | kwargs
-            writer.report_save(arguments.get("obj"), arguments.get("f"), _guard)
+            if isinstance(file := arguments.get("f"), str | os.PathLike):
+                input_hooks.note_saved(file)
+            writer.report_save(arguments.get("obj"), file, _guard)
     return original(*args, **kwargs)

@@ -54,6 +54,8 @@ class InputSelection:
         """The named folders outside the projects, by each of their spellings. An inner one precedes its parent."""
         self._projects += tuple(spellings)
         self._module_folder = ""
+        self._checkpoint_folders: set[Path] = set()
+        """The folders, other than the roots, from which the process has read a checkpoint of `torch.save`."""
 
     def may_be_input(self, file: str) -> bool:
         if file.endswith(".pyc"):
@@ -122,12 +124,16 @@ class InputSelection:
         """Whether a large or binary file is neither a checkpoint nor a cache, which other processes may rewrite.
 
         A file of `torch.save` may be data if it has no weights, and the process `sees_saves` of the job's own.
+        But beside a checkpoint it is a part of that, like a scheduler's state.
         """
         path = Path(file)
         is_checkpoint = kind_of_name(path) is not Kind.OTHER
         if b"/data.pkl" in beginning[:_ARCHIVE_HEADER_BYTES]:
             has_such_name = is_named_checkpoint(path) or kind_of_name(path.with_suffix(".pkl")) is not Kind.OTHER
-            is_checkpoint = has_such_name or b"weight" in beginning or not sees_saves
+            is_checkpoint = has_such_name or b"weight" in beginning or path.parent in self._checkpoint_folders
+            if is_checkpoint and f"{path.parent}/" not in self.roots:
+                self._checkpoint_folders.add(path.parent)
+            is_checkpoint |= not sees_saves
         return not is_checkpoint and "cache" not in f"{path.parent.name}/{path.name}".lower()
 
     def is_of_checkpoint(self, file: str) -> bool:

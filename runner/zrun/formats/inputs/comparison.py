@@ -24,6 +24,8 @@ from zrun.formats.inputs.versions import InputVersion
 
 _MOST_LISTED_CHARACTERS: Final = 1300
 """A screenful, which also fits into a risk or a notification."""
+_MOST_TABLE_BYTES: Final = 1 << 20
+"""A larger file is data, so it counts as edited even if another run has rewritten it."""
 
 
 @dataclass(slots=True)
@@ -88,7 +90,7 @@ def find_changes(
     def is_by_others(file: str, last: Entry) -> bool:
         if other_writers.is_of_init_container(file, starts.get(last["attempt"], math.inf)):
             return True
-        return not last.get("blocks") and file not in write_backs and file in list_shared()
+        return last["size"] <= _MOST_TABLE_BYTES and file not in write_backs and file in list_shared()
 
     changes = InputChanges(written=written)
     for file, of_file in sorted(readings.items()):
