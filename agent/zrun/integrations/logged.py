@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from numbers import Real
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -23,6 +23,8 @@ from zrun.watch.observers import Observers
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.rank.reports import Reports, is_readable
+
+_IS_PARTIAL: Final = "is_partial"
 
 
 class LoggedValues:
@@ -47,6 +49,8 @@ class LoggedValues:
         self._hides_bad_loss = hides_bad_loss
         self._has_step_losses = False
         """A step has returned a loss, so the logged values need no watching."""
+        self._partial_sum = (0, 0.0)
+        """A step, and the sum of its partial losses so far."""
 
     def log(self, global_step: int, values: Mapping[str, Any], *, source: int = 0) -> None:
         """Record one log entry. As with the framework's own loggers, only one rank counts, which is `source`."""
@@ -55,13 +59,18 @@ class LoggedValues:
             self._logs.add(self._step(global_step), scalars)
             self._flush(wait=False)
 
-    def watch_steps(self, target: str, global_step: Callable[[Any], int]) -> None:
-        """Watch the loss that the method `target` returns. `global_step` is called with its object."""
+    def watch_steps(
+        self, target: str, global_step: Callable[[Any], int], is_partial: Callable[[Any], bool] | None = None
+    ) -> None:
+        """Watch the loss that the method `target` returns. Both functions are called with its object.
+
+        `is_partial` says that the step's loss is a sum, to which the next call adds.
+        """
 
         def watch(owner: Any, /, *_: Any, **__: Any) -> Observation:
             completed_steps = global_step(owner)  # with manual optimization, the call advances it
             result, _error = yield  # the watched method runs here
-            self._add_loss(completed_steps, result)
+            self._add_loss(completed_steps, result, is_partial=is_partial is not None and is_partial(owner))
 
         self.observers.attach(target, watch)
 
@@ -83,12 +92,12 @@ class LoggedValues:
         if self.observers.training.in_training_thread():
             self._flush(wait=True)
 
-    def _add_loss(self, global_step: int, result: Any) -> None:
+    def _add_loss(self, global_step: int, result: Any, *, is_partial: bool) -> None:
         loss = result.get(LOSS) if isinstance(result, Mapping) else result
         if isinstance(loss, torch.Tensor) and is_readable(loss) and self.observers.training.in_training_thread():
             self._has_step_losses = True
             # The loss belongs to the step after the completed ones. `submit` queues it, and delivers all ready losses.
-            self._losses.submit(self._step(global_step) + 1, {LOSS: loss.detach()})
+            self._losses.submit(self._step(global_step) + 1, {LOSS: loss.detach(), _IS_PARTIAL: is_partial})
             self._logs.flush(wait=False)
 
     def _step(self, global_step: int) -> int:
@@ -110,8 +119,14 @@ class LoggedValues:
 
     def _deliver_loss(self, step: int, values: dict[str, Any]) -> None:
         self.bad_losses.add(values[LOSS])
-        for listener in self._recorder.loss_listeners:
-            listener(step, values[LOSS])
+        summed_step, total = self._partial_sum
+        total = values[LOSS] + (total if step == summed_step else 0.0)
+        if values.pop(_IS_PARTIAL):
+            self._partial_sum = (step, total)
+        else:
+            self._partial_sum = (step, 0.0)
+            for listener in self._recorder.loss_listeners:
+                listener(step, total)
         # An active BadLosses raises an error for a bad loss, so the recorder need not announce it too.
         self._recorder.watch(step, values, announce=not self.bad_losses.active)
         if self._hides_bad_loss and not math.isfinite(values[LOSS]):

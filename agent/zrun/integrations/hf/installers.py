@@ -77,7 +77,11 @@ def install_metrics(patches: Patches, rank: RankContext) -> None:
 
     wrap_methods(patches)
     values.observers.observe("CallbackHandler.on_log", before=logged)
-    values.watch_steps("Trainer.training_step", lambda trainer: trainer.state.global_step)
+    values.watch_steps(
+        "Trainer.training_step",
+        lambda trainer: trainer.state.global_step,
+        is_partial=lambda trainer: not trainer.accelerator.sync_gradients,
+    )
     bad_steps = bad_steps_of(rank)
     training_step = partial(skipped_steps.training_step, bad_steps)
     features.training_step = patches.guard.around(training_step) if bad_steps.is_optional else training_step
