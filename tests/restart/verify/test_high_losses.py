@@ -4,6 +4,8 @@ import itertools
 import random
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -12,8 +14,12 @@ from tests.worker.hooked import install
 from torch.utils.data import DataLoader, IterableDataset
 
 from zrun.core.diagnosis.risks import ResumeRiskError
+from zrun.core.guard import Guard
+from zrun.core.hooks.dynamo import wrap_with_observer
 from zrun.core.run_dir import RunFolder
+from zrun.integrations.logged import LoggedValues
 from zrun.restart.verify import high_losses, results
+from zrun.watch.rank.metrics import recorder_of
 
 __all__ = ["install", "start"]
 
@@ -39,10 +45,16 @@ SOUND = {
 
 @pytest.fixture
 def begin(start, monkeypatch):
-    """Any attempt after the first is an automatic restart by default."""
+    """Any attempt after the first is an automatic restart by default, and has the same random numbers."""
     monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
     monkeypatch.setattr(high_losses, "_WRITE_EVERY_S", 0)
-    return lambda number, **settings: start(number, **{"requested_attempt": 1} | settings)
+
+    def begin(number, seed=0, **settings):
+        attempt = start(number, **{"requested_attempt": 1} | settings)
+        torch.manual_seed(seed)
+        return attempt
+
+    return begin
 
 
 def train(attempt, losses, batches=None):
@@ -94,6 +106,14 @@ def test_a_restart_with_an_earlier_task_goes_on(begin):
     assert "loss-jumped" not in risks_of(train(begin(2).load(), HIGH))
 
 
+@pytest.mark.parametrize("has_stream", [False, True])
+def test_other_random_numbers_may_have_drawn_a_new_task_and_only_warn(begin, has_stream):
+    interrupt(begin(1), STEADY, batches=read(Stream()) if has_stream else None)
+    risks = risks_of(train(begin(2, seed=1).load(), HIGH, read(Stream(500), SAVE) if has_stream else None))
+    assert "loss-differs" in risks
+    assert "loss-jumped" not in risks
+
+
 def test_a_save_after_a_few_steps_shows_too_little(begin):
     interrupt(begin(1), STEADY[:12], save=8)
     assert "loss-jumped" not in risks_of(train(begin(2).load(), HIGH))
@@ -138,6 +158,26 @@ def test_other_content_at_the_same_position_ends_the_restart(begin, old, new):
     interrupt(begin(1), STEADY, batches=read(old))
     with pytest.raises(ResumeRiskError, match="had losses of at least 6,"):
         train(begin(2).load(), HIGH, read(new, SAVE))
+
+
+def test_the_same_indices_end_the_restart_despite_other_random_numbers(begin):
+    interrupt(begin(1), STEADY, batches=read(range(100)))
+    with pytest.raises(ResumeRiskError, match="had losses of at least 6,"):
+        train(begin(2, seed=1).load(), HIGH, read(range(100), SAVE))
+
+
+def test_a_shorter_step_with_gradient_accumulation_is_no_outlier(begin):
+    rank, patches, losses = begin(1).rank, Mock(guard=Guard("the losses", print)), []
+    recorder_of(rank).loss_listeners.append(lambda *entry: losses.append(entry))
+    values = LoggedValues(patches, rank)
+    values.watch_steps("training_step", lambda call: call.step, is_partial=lambda call: call.remaining > 0)
+    _, observer = patches.observe.call_args.args
+    training_step = wrap_with_observer(lambda call: call.loss, observer, guard=values.observers.guard)
+
+    for step, batches in enumerate([4, 1, 4]):
+        for remaining in reversed(range(batches)):
+            training_step(SimpleNamespace(step=step, remaining=remaining, loss=torch.tensor(2 / batches)))
+    assert losses == [(1, 2.0), (2, 2.0), (3, 2.0)]
 
 
 def test_the_losses_before_an_earlier_restart_count(begin):

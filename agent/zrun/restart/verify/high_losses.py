@@ -1,8 +1,11 @@
 """Ends a restart that has the saved weights, but a far higher loss: its tokenizer, a library or its data has changed.
 
 Another batch or other random numbers move a loss about as much as it moves from one step to the next. So that is the
-measure of "far", which holds for negative losses too. All of rank 0's losses count as one series, whatever optimizer or
-micro-batch they belong to. Those around each save are recorded, in JSON lines such as
+measure of "far", which holds for negative losses too. But other random numbers may also draw another task or episode,
+so they leave only a warning, unless the samples are known to be the same.
+
+All of rank 0's losses count as one series, whatever optimizer they belong to. Those around each save are recorded, in
+JSON lines such as
 
     {"losses": [[7, 0.25], [8, 0.5]], "largest_change": 1.5}
 """
@@ -12,10 +15,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice, pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from zrun.core.diagnosis.risks import LOSS_JUMPED
 from zrun.core.guard import Guard
+from zrun.formats.step_records import Part, StepRecord, compare
 from zrun.restart.verify.repeated_samples import RepeatedSamples
 from zrun.restart.verify.repeated_steps import STEPS
 from zrun.restart.verify.results import FoundRisk, Risk, describe_resume_command, end_job
@@ -37,6 +41,11 @@ _MAX_UNWRITTEN: Final = 4096
 _WRITE_EVERY_S: Final = 0.2
 _READ_ATTEMPTS: Final = 2
 _CAUSES: Final = "check whether the tokenizer, a library or the data has changed"
+
+
+class _Jump(NamedTuple):
+    what: str
+    may_be_chance: bool
 
 
 def find_limit(losses: Sequence[float], largest_change: float) -> float:
@@ -71,6 +80,8 @@ class HighLosses:
         self._limit = math.inf
         self._repeated: dict[int, float] = {}
         """The lowest loss of each step since the resume."""
+        self._first_step = StepRecord(0)
+        """What was measured in the first step since the resume."""
 
     @property
     def is_undecided(self) -> bool:
@@ -116,6 +127,10 @@ class HighLosses:
         if self._earlier and self._step_counted not in self._rank.step_listeners:
             self._rank.step_listeners.append(self._step_counted)
 
+    def step_measured(self, measured: StepRecord) -> None:
+        if measured.step == self._resumed_step + 1:
+            self._first_step = measured
+
     def stop_comparing(self) -> None:
         self._earlier = []
 
@@ -138,14 +153,14 @@ class HighLosses:
     def _step_counted(self, _step: int) -> None:
         if not self._earlier:
             self._rank.step_listeners.remove(self._step_counted)
-        elif not is_capturing() and (what := self._guard.call(self._judge)):
-            self._report(what)
+        elif not is_capturing() and (jump := self._guard.call(self._judge)):
+            self._report(jump)
 
-    def _judge(self) -> str:
-        """Describe the losses if they are far higher. Return "" if they are not, or if further steps have to tell."""
+    def _judge(self) -> _Jump | None:
+        """Return None if the losses are not far higher, or if further steps have to tell."""
         self._metrics.wait_for_losses()
         if not self._earlier or not self._repeated:
-            return ""
+            return None
         earlier = self._earlier
         first_step = min(self._repeated)
         lowest = min(self._repeated.values())
@@ -153,22 +168,31 @@ class HighLosses:
         is_repeated = first_step > self._resumed_step and any(step == first_step for step, _ in earlier)
         if not is_repeated or lowest <= self._limit:
             self.stop_comparing()
-            return ""
+            return None
         if len(self._repeated) < STEPS:
-            return ""
+            return None
 
         self.stop_comparing()
         samples = RepeatedSamples(self._rank, self._resumed_step, self._earlier_attempts)
         if samples.has_other_position(self._repeated):
-            return ""
-        return (
+            return None
+        what = (
             f"the saved weights are back, but steps {first_step} to {max(self._repeated)} had losses of at least "
             f"{lowest:.4g}, where the job had at most {max(loss for _, loss in earlier):.4g}"
         )
+        return _Jump(what, may_be_chance=self._has_other_draws() and not samples.has_same_indices(first_step))
 
-    def _report(self, what: str) -> None:
-        if self._rank.is_fatal(LOSS_JUMPED):
+    def _has_other_draws(self) -> bool:
+        """Whether the first repeated step is known to have had other random numbers than in an earlier attempt."""
+        now = self._first_step
+        records = (self._get_recorder().read(attempt, self._resumed_step) for attempt in self._earlier_attempts)
+        return any(
+            Part.GENERATORS in compare(steps[now.step], now, {}).causes for steps in records if now.step in steps
+        )
+
+    def _report(self, jump: _Jump) -> None:
+        if self._rank.is_fatal(LOSS_JUMPED) and not jump.may_be_chance:
             hint = f"{_CAUSES}. To go on, with or without a fix, run {describe_resume_command()}"
-            end_job(self._rank, LOSS_JUMPED, what, hint)
+            end_job(self._rank, LOSS_JUMPED, jump.what, hint)
         if not self._rank.has_risk(Risk.LOSS_DIFFERS):
-            FoundRisk(Risk.LOSS_DIFFERS, what, _CAUSES).report(self._rank)
+            FoundRisk(Risk.LOSS_DIFFERS, jump.what, _CAUSES).report(self._rank)

@@ -73,6 +73,12 @@ class RepeatedSamples:
             if step in earlier.steps and step in now.steps
         )
 
+    def has_same_indices(self, step: int) -> bool:
+        """Return whether the step is known to have had the same sample indices as before."""
+        before = self.earlier_batches.used_in(step)
+        now = [] if self._rank.batch_record is None else self._rank.batch_record.read().used_in(step)
+        return bool(before and now) and may_be_same_samples(before, now)
+
     def report_difference(self, repeated_step: int) -> FoundRisk:
         """Return the risk for a step that has got other samples, and remember those that its epoch might now repeat."""
         subject = f"after the resume, step {repeated_step}"

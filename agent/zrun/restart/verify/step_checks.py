@@ -139,6 +139,7 @@ class StepChecks:
         # Nothing is measured during the capture of a CUDA graph, which a wait for the device would break.
         if completes_step and (self.to_record or self.is_recording or self.repeated_steps_check) and not is_capturing():
             measured = self._measure(self._training.step + 1, optimizer)
+            self.high_losses.step_measured(measured)
             if self.repeated_steps_check is not None and self.repeated_steps_check.is_due(measured.step):
                 with self.pause_file_tracking():
                     report_all(self._rank, self.repeated_steps_check.compare_until(measured))
