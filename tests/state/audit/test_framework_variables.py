@@ -90,7 +90,9 @@ SOUND |= {
     ),
     "engine updated through data": (ENGINE, f"{PAIRS} slow.data.mul_(0.9)"),
 }
+LOAD = "ema.load_state_dict(model.state_dict())"
 READ_AND_SOUND = {
+    "pruned copy": (COPY, f"{LOAD}\nfor weight in ema.parameters(): weight.data.mul_(weight > step / 100)"),
     "helper that begins again": (HELPER, "ema.update() if step % 4 else ema.register()"),
     "pull towards a frozen copy": (COPY, f"{PAIRS} fast.data.lerp_(slow, 0.1)"),
     "moved": (TENSORS, "global ema\nema = [weight.to('cpu', copy=True) for weight in ema]"),
@@ -111,6 +113,8 @@ LOST = {
     "module": (COPY, FOLLOW),
     "initialized by a load": (f"{COPY}\nema.load_state_dict(model.state_dict())", FOLLOW),
     "with a warm-up": (COPY, f"if step < 3: refresh(ema)\n{FOLLOW}"),
+    "loaded in a warm-up": (COPY, f"if step < 3: {LOAD}\n{FOLLOW}"),
+    "with copied buffers": (COPY, f"for old, new in zip(ema.buffers(), model.buffers()): old.copy_(new)\n{FOLLOW}"),
     "torch's": ("ema = torch.optim.swa_utils.AveragedModel(model)", "ema.update_parameters(model)"),
     "list": (TENSORS, "for slow, fast in zip(ema, model.parameters()): slow.mul_(0.9).add_(fast, alpha=0.1)"),
     "late": ("ema = None", f"if step == 3: globals()['ema'] = copy.deepcopy(model)\nif ema:\n    {FOLLOW}"),

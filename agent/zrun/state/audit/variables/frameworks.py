@@ -182,11 +182,14 @@ def _is_overwritten(walk: VariableWalk, entry: Found) -> bool:
     """Whether the source makes a plain copy of it, as with `load_state_dict` or `copy_`."""
     writes = [write for write in _list_writes(walk, entry) if write.is_in_place]
     overwrites = [write for write in writes if write.form not in FROM_OLD_VALUE]
-    is_updated = len(overwrites) < len(writes)
     if isinstance(entry.value, nn.Module):
-        return bool(overwrites) and not is_updated  # with both, it is an average with a warm-up
+        # With both, it is an average with a warm-up, unless the whole module is loaded anew before each update.
+        loads = set(overwrites).intersection(walk.writes_in_training(entry))
+        updates = set(writes).difference(overwrites)
+        return bool(overwrites) and all(any(load.always_precedes(update) for load in loads) for update in updates)
 
     # Other tensors with both are a sum that begins again. One write may only store what was computed from them.
+    is_updated = len(overwrites) < len(writes)
     stores_result = not is_updated and _is_recomputed(walk, entry)
     if is_updated or stores_result:
         overwrites = [write for write in overwrites if not _is_only_set_up(walk, write)]
