@@ -80,6 +80,13 @@ SOUND = {
     "a note": (INFINITE, "if error < best:\n    best = error\n    save('best.txt', error)"),
     "counter": ("count = 0", "count += 1\nif count < epoch + 9:\n    save('last.pt', error)"),
     "timer": ("due = 0.0", "now = 9 + error\nif now > due:\n    due = now + 0.01\n    save('last.pt', error)"),
+    "elapsed time": (
+        "import time\nstart = time.time()\nsaved_at = 0.0",
+        (
+            "elapsed = time.time() - start + 900 * (epoch == 1)\n"  # the attempt before the fault has run for longer
+            "if elapsed < saved_at + 1e-9:\n    continue\nsaved_at = elapsed\nsave('last.pt', error)"
+        ),
+    ),
     "in the state": (
         "",
         "if error < run.state.get('best', 9):\n    run.state['best'] = error\n    save('best.pt', error)",

@@ -71,7 +71,12 @@ class Uses:
         """Return what this value is both compared with and replaced by, as a best score is by the latest one."""
         pairs = [(file, symbol) for file in self._files for symbol in self._symbols]
         opponents = {other for file, symbol in pairs for other in file.opponents.get(symbol, ())}
-        return opponents & {other for file, symbol in pairs for other in file.copied_from.get(symbol, ())}
+        copied = {other for file, symbol in pairs for other in file.copied_from.get(symbol, ())}
+        return {rival for rival in opponents & copied if not self._is_duration(rival)}
+
+    def _is_duration(self, symbol: Symbol) -> bool:
+        """Whether it is computed with the module `time`. Such a number schedules saves, and is no score."""
+        return any(origin.path == "time" for file in self._files for origin in file.computed_from.get(symbol, ()))
 
     def is_higher_better(self, replacements: list[Assignment]) -> bool | None:
         """Whether the script replaces this score where it is the lower side of a comparison. None if unclear."""
