@@ -113,6 +113,7 @@ def start(tmp_path, monkeypatch, install):
     yield start
     gc.unfreeze()
     hooks._installed.clear()
+    hooks._keepers.clear()
     for attempt in attempts:
         attempt.end()
     for block in blocks:  # each holds a descriptor, which a real rank keeps until its exit
