@@ -10,7 +10,12 @@ from zrun.coordinator.jobs.saved_state import decode_state, encode_state
 from zrun.spec.job import JobSpec, spec_to_dict
 
 VALUE = "a-made-up-credential"
-SHELL = {"HF_TOKEN": f"{VALUE}-of-the-shell", "DB": "mysql://me:pw-of-db@host", "BINARY_PASSWORD": "abcd\udcff"}
+SHELL = {
+    "MYSQL_PWD": VALUE.upper(),
+    "HF_TOKEN": f"{VALUE}-of-the-shell",
+    "DB": "mysql://me:pw-of-db@host",
+    "BINARY_PASSWORD": "abcd\udcff",
+}
 
 
 def fields(value):
@@ -50,7 +55,7 @@ def check(sim, value):
 
         sim.file_writer.drain(600.0)
         stored = "".join(path.read_text() for path in job.folder.root.rglob("*") if path.is_file())
-        assert [word for word in (VALUE, value, "admin", "pw-of-db") if word in stored] == []
+        assert [word for word in (VALUE, VALUE.upper(), value, "admin", "pw-of-db") if word in stored] == []
         sim.coordinator_begins()
 
 

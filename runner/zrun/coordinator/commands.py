@@ -22,7 +22,7 @@ from zrun.core.host.private_files import make_unversioned_folder
 from zrun.core.ids import JOB_ID
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
-from zrun.core.strings.credentials import PREFIX, hide_in_text
+from zrun.core.strings.credentials import PREFIX, refer
 from zrun.core.strings.secret_references import hide_variables
 from zrun.decisions.events import Command, Submitted
 from zrun.migrations.spec import upgrade_posted_spec
@@ -180,10 +180,8 @@ def _select_credentials(secrets: Mapping[str, str]) -> dict[str, str]:
 
 
 def _hide_in_environment(variables: Mapping[str, str], credentials: dict[str, str]) -> dict[str, str]:
-    """Return the variables with references, whose values are added to `credentials`."""
-    return {
-        name: hide_in_text(value, credentials, name) if is_text(value) else value for name, value in variables.items()
-    }
+    """Return references in place of all values, since any may be a credential. They are added to `credentials`."""
+    return {name: refer(name, value, credentials) if is_text(value) else value for name, value in variables.items()}
 
 
 def _check_encodable(value: Any) -> None:

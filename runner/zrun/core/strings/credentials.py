@@ -63,7 +63,7 @@ _KNOWN_FORMAT: Final = re.compile(
 def hide_in_text(text: str, values: dict[str, str], name: str = "") -> str:
     """Return `text` with references, which it adds to `values`. `name` is the option or variable that has it."""
     if _is_named_credential(name, text):
-        return _refer(name, text, values)
+        return refer(name, text, values)
 
     pairs = (match for pattern in _NAMED for match in pattern.finditer(text))
     named = (match for match in pairs if _is_named_credential(match["name"], match["value"]))
@@ -77,7 +77,7 @@ def hide_in_text(text: str, values: dict[str, str], name: str = "") -> str:
     position = 0
     for (start, end), label in sorted(places, key=lambda place: (place[0][0], -place[0][1])):  # longest first
         if start >= position:
-            pieces += [text[position:start], _refer(label, text[start:end], values)]
+            pieces += [text[position:start], refer(label, text[start:end], values)]
             position = end
     return "".join([*pieces, text[position:]])
 
@@ -108,6 +108,13 @@ def hide_in_variables(variables: Mapping[str, str], values: dict[str, str]) -> d
     return {name: hide_in_text(value, values, name) for name, value in variables.items()}
 
 
+def refer(label: str, value: str, values: dict[str, str]) -> str:
+    """Return a reference to `value`, and add that to `values`."""
+    name = name_for(label, value)
+    values[name] = value
+    return reference_to(name)
+
+
 def reveal(text: str, values: Mapping[str, str]) -> str:
     """Resolve the references to credentials that `values` has. Those to declared secrets stay."""
     return REFERENCE.sub(lambda match: values.get(match[1], match[0]), text)
@@ -126,7 +133,7 @@ def label_of(name: str) -> str:
 def _hide_in_argument(text: str, values: dict[str, str], option: str) -> str:
     pair = _ASSIGNMENT.fullmatch(text)
     if pair and _is_named_credential(pair["name"], pair["value"]) and not _is_named_credential(option, text):
-        return text[: pair.start("value")] + _refer(pair["name"], pair["value"], values) + pair["quote"]
+        return text[: pair.start("value")] + refer(pair["name"], pair["value"], values) + pair["quote"]
     return hide_in_text(text, values, option)
 
 
@@ -137,9 +144,3 @@ def _is_placeholder(password: str) -> bool:
 def _is_named_credential(name: str, value: str) -> bool:
     is_value = len(value) >= SHORTEST and not _ORDINARY_VALUE.fullmatch(value) and not has_reference(value)
     return is_value and _NAME.fullmatch(name) is not None
-
-
-def _refer(label: str, value: str, values: dict[str, str]) -> str:
-    name = name_for(label, value)
-    values[name] = value
-    return reference_to(name)
