@@ -88,6 +88,8 @@ SOUND |= {
         TENSORS,
         "global ema\nema = [total + 1 for total in ema]\nif step % 4 == 0: ema = [*model.state_dict().values()]",
     ),
+    "copy with a cast": (COPY, f"{PAIRS} slow.data.copy_((fast + step).to(slow.device, slow.dtype))"),
+    "engine's parameters": (f"{ENGINE}ema = dict(ema.named_parameters())", f"{EACH} ema[name].data.add_(fast)"),
     "engine updated through data": (ENGINE, f"{PAIRS} slow.data.mul_(0.9)"),
 }
 LOAD = "ema.load_state_dict(model.state_dict())"

@@ -322,6 +322,8 @@ def _form_of_write(target: ast.expr) -> Form:
 def _reads(value: ast.AST, target: ast.expr) -> bool:
     if type(value) is type(target) and ast.unparse(value) == ast.unparse(target):
         return True
+    if isinstance(value, ast.Attribute) and value.attr in {"dtype", "device", "shape"}:  # these are not its values
+        return False
     # In `mask = stack([resize(mask) for mask in masks])`, the comprehension has a `mask` of its own.
     loops: list[ast.comprehension] = getattr(value, "generators", [])
     if any(_reads(loop.target, target) for loop in loops):
