@@ -94,6 +94,11 @@ def test_a_sessions_files_with_weights_are_known_from_a_record_of_0_12(tmp_path)
     assert {str(path): file.step for path, file in files.items()} == {"/project/best.pt": 16}
 
 
+def test_copies_that_were_given_up_are_known_from_a_record_of_0_12(tmp_path):
+    (stored,) = store_ledger(tmp_path, entry("replaced-saves-given-up", release="0.12.0")).read()
+    assert stored["event"] == replaced_saves.GIVEN_UP
+
+
 def test_a_copy_of_a_checkpoint_is_known_by_its_digest(tmp_path):
     (tmp_path / "model.pt").write_text("weights")
     (tmp_path / "optimizer.pt").write_bytes(bytes(range(251)) * 1000)

@@ -409,6 +409,16 @@ def test_its_rotation_and_its_files_without_weights_are_replaced_as_ever(begin_m
     assert (news(second), KEPT.parent.exists()) == ([], False)
 
 
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_its_copy_does_not_make_a_save_fail_after_every_restart(begin_managed, monkeypatch, is_repeated):
+    begin_managed(1).save(BEST)
+    second = begin_managed(2).save(BEST)
+    monkeypatch.setattr(room, "current_rank", lambda: second.rank)
+    assert room.make_room(OSError(errno.ENOSPC, "No space left on device"), LAST, will_repeat=is_repeated)
+    (what,) = news(begin_managed(3).save(BEST))
+    assert (KEPT.parent.exists(), "could not preserve" in what) == (is_repeated, not is_repeated)
+
+
 def test_it_keeps_a_best_model_that_its_set_up_deletes(begin_managed):
     begin_managed(1).save(BEST)
     best = best_files()

@@ -23,6 +23,8 @@ from zrun.formats.script_saves.saves import pattern
 
 KEPT: Final = "kept-before-replacement"
 """A ledger event: the content of `path` is now also at `place`, which lies in the attempt's `folder`."""
+GIVEN_UP: Final = "replaced-saves-given-up"
+"""A ledger event: the copies were deleted for a write that zrun could not repeat, so later attempts make none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,8 @@ Session, Trainer and Lightning to the saves that the script writes beside their 
 Each attempt has forgotten the scores of all before it, so any attempt's copy may be the best model. But a job may be
 preempted hundreds of times, on a disk that others share, or under a quota that no call shows. So only the first copy
 of each save and those of the last attempts always stay, and the others while they are small. A save that lacks room
-gets the space of all, that of the first copies last.
+gets the space of all, that of the first copies last. If zrun cannot repeat that save, a job under Session, Trainer or
+Lightning gets no further copy, since each restart's copy would make the same save fail again.
 
 series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
 without having resumed is left to backup_rules.py.
@@ -78,6 +79,7 @@ class ReplacementKeeper:
         """With this process's own, which a full disk may keep out of the ledger."""
         self._places = {Path(entry["path"]): Path(entry["place"]) for entry in self._kept_entries}
         self._folders = replaced_saves.find_folders(self._kept_entries)
+        self._has_given_up = any(entry["event"] == replaced_saves.GIVEN_UP for entry in tracker.entries)
         self._reported: dict[str, set[Path]] = {SAVE_KEPT: set(), SAVE_NOT_KEPT: set()}
 
         self._rank.part(room.HolderSources).sources.append(self._list_holders)
@@ -262,6 +264,8 @@ class ReplacementKeeper:
 
     def _keep(self, path: Path, origin: Path, folders: list[Path], event: FileEvent, status: os.stat_result) -> Path:
         """Return the folder that has the file now. Raises OSError."""
+        if self._has_given_up:
+            raise OSError("a save has already failed for lack of the room that such copies took")
         name = self._name_of(origin)
         is_in_place = event.operation is Operation.WRITE
         if is_in_place and not any(os.path.lexists(folder / name) for folder in folders):  # or another rank was first
@@ -334,8 +338,13 @@ class ReplacementKeeper:
         return self._kept_entries
 
     def _free(self, store: Path) -> None:
+        if not self._free_part(store):
+            return
         while self._free_part(store):
             pass
+        if self._is_resumed_for_script:
+            with self._tracker.paused():
+                self._tracker.ledger.append(replaced_saves.GIVEN_UP)
 
     def _free_part(self, store: Path) -> bool:
         """Delete the store's copies that are next in turn, and return whether there were any."""
