@@ -220,8 +220,23 @@ def test_a_save_that_fails_midway_spares_it_for_good(begin):
     assert (read(KEPT), [path.name for path in KEPT.parent.iterdir()]) == (best, [KEPT.name])
 
 
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+def test_safetensors_finds_the_old_file_unless_it_would_write_into_it(begin, monkeypatch, version):
+    """A kill in the last attempt leaves what is there during the save."""
+    monkeypatch.setattr(safetensors, "__version__", version)
+    best = run_first(begin, with_safetensors)
+    begin(2)
+    during = native_files._save(
+        ("", "filename"), lambda *_: None, lambda **_: best_files(), filename="out/best.safetensors"
+    )
+    assert (during == best, read(KEPT)) == (version == "0.8.0", best)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin, is_killed):
+def test_a_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin, monkeypatch, is_killed, has_links):
+    if not has_links:
+        monkeypatch.setattr(kept_files, "link", lambda *_: fail(errno.EPERM))
     best = run_first(begin, with_safetensors)
     attempt = begin(2)
     if is_killed:
@@ -231,8 +246,9 @@ def test_a_failed_save_of_safetensors_leaves_the_file_as_without_zrun(begin, is_
         with pytest.raises(KeyError):
             native_files._save(("", "filename"), lambda *_: None, lambda **_: {}["x"], filename="out/best.safetensors")
     assert best_files() == best
-    with_safetensors(attempt)
-    assert read(KEPT) == best != best_files()
+    if has_links:  # otherwise the copy itself has moved back
+        with_safetensors(attempt)
+        assert read(KEPT) == best != best_files()
 
 
 @pytest.mark.parametrize("limit", ["bytes", "free space"])

@@ -16,6 +16,7 @@ without having resumed is left to backup_rules.py.
 
 import os
 import stat
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -48,6 +49,16 @@ _MAX_OLDER_SHARE: Final = 0.1
 """Older attempts' later copies may together take that many bytes, and this share of their disk's free space."""
 _MAX_REPORTED: Final = 3
 """For each attempt and outcome. The further files are in the same folder."""
+
+
+def _writes_in_place(event: FileEvent) -> bool:
+    """Since 0.8, safetensors writes under a temporary name, so the old file must stay until the new one is whole."""
+    if event.operation is not Operation.WRITE:
+        return False
+    if event.flags or event.path.suffix != ".safetensors":
+        return True
+    version = getattr(sys.modules.get("safetensors"), "__version__", "0.0")
+    return tuple(map(int, version.split(".")[:2])) < (0, 8)
 
 
 class ReplacementKeeper:
@@ -123,7 +134,8 @@ class ReplacementKeeper:
             self._note_new_file(event.path)
             self._before_loss(event.path, event.path, event)
             # The earlier file may still be here, as when `shutil.move` copies because its rename has failed.
-            if (place := self._places.get(event.path)) and replaced_saves.is_linked(event.path, place):
+            place = self._places.get(event.path)
+            if place and _writes_in_place(event) and replaced_saves.is_linked(event.path, place):
                 replaced_saves.detach(event.path, place)
         elif event.target is not None:
             for path in kept_files.files_of(event.path):
@@ -267,8 +279,8 @@ class ReplacementKeeper:
         if self._has_given_up:
             raise OSError("a save has already failed for lack of the room that such copies took")
         name = self._name_of(origin)
-        is_in_place = event.operation is Operation.WRITE
-        if is_in_place and not any(os.path.lexists(folder / name) for folder in folders):  # or another rank was first
+        is_write = event.operation is Operation.WRITE
+        if is_write and not any(os.path.lexists(folder / name) for folder in folders):  # or another rank was first
             self._check_rename(path, event, status)
 
         folder = replaced_saves.keep(path, name, folders)
@@ -277,7 +289,7 @@ class ReplacementKeeper:
         self._tracker.ledger.append(replaced_saves.KEPT, **fields)
         self._kept_entries.append({"event": replaced_saves.KEPT, "attempt": self._rank.attempt, **fields})
         # Without hard links the file has moved, and `os.remove` would miss it.
-        if is_in_place or (event.operation is Operation.REMOVE and not os.path.lexists(path)):
+        if _writes_in_place(event) or ((is_write or event.operation is Operation.REMOVE) and not os.path.lexists(path)):
             try:
                 replaced_saves.detach(path, place)
             except OSError:
