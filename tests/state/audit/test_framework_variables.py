@@ -90,6 +90,7 @@ SOUND |= {
     ),
     "copy with a cast": (COPY, f"{PAIRS} slow.data.copy_((fast + step).to(slow.device, slow.dtype))"),
     "engine's parameters": (f"{ENGINE}ema = dict(ema.named_parameters())", f"{EACH} ema[name].data.add_(fast)"),
+    "engine's state": (f"{ENGINE}ema = ema.state_dict()", f"{EACH} ema[name].data += fast"),
     "engine updated through data": (ENGINE, f"{PAIRS} slow.data.mul_(0.9)"),
 }
 LOAD = "ema.load_state_dict(model.state_dict())"

@@ -5,7 +5,7 @@ may hold an inference engine, whose tensors kill the rank if they are read while
 
 - A module has changed if its *version* has: the sum of its tensors' counts of writes in place. These miss an update
   through `.data`, and one that makes new tensors. Only if the source shows such an update, a checksum is added.
-  Parameters in a list or a dict get none, because their module is unknown, and may be an engine.
+  Tensors in a list or a dict may be an engine's, so they get one only if the script computes them anew.
 - It is a plain copy, as for an evaluation, if the source only overwrites it.
 - The script has restored it by itself if a resume begins with another version than the training did.
 
@@ -106,8 +106,11 @@ class FrameworkVariables:
             key = key_of(entry)
             version = sum(map(version_of, tensors))
             is_recomputed = _is_recomputed(walk, entry)
-            may_be_engine = isinstance(tensors[0], nn.Parameter) and not isinstance(entry.value, nn.Module)
-            if not may_be_engine and (is_recomputed or _is_updated_through_data(walk, entry)):
+            if isinstance(entry.value, nn.Module):
+                needs_checksum = _is_updated_through_data(walk, entry)
+            else:
+                needs_checksum = is_recomputed and not isinstance(tensors[0], nn.Parameter)
+            if needs_checksum:
                 version += read_checksum()
             self._latest[key] = (weakref.ref(tensors[0]), version)
             if key in previous and (is_recomputed or previous[key][0]() is tensors[0]):
