@@ -11,6 +11,7 @@ from tests.worker.hooked import install
 
 from zrun.core.host.storage_thread import StorageThread
 from zrun.formats.inputs import record
+from zrun.restart.inputs import recorder
 from zrun.restart.set_up_files.stale_reads import StaleReads
 
 __all__ = ["install", "job"]
@@ -44,19 +45,19 @@ def test_an_import_does_not_wait_for_a_write_that_it_blocks(job, monkeypatch):
 
 def test_an_import_and_a_read_in_another_thread_do_not_deadlock(job, monkeypatch):
     job.start()
-    read_bytes = Path.read_bytes
+    read = recorder._read
     threads = [
         threading.Thread(target=import_from_bytecode, args=["model.py"], daemon=True),
         threading.Thread(target=Path("settings.yaml").read_text, daemon=True),
     ]
 
-    def read_while_the_other_waits(path):
-        if path.name == "model.py" and threads[1].ident is None:
+    def read_while_the_other_waits(file, size):
+        if Path(file).name == "model.py" and threads[1].ident is None:
             threads[1].start()
             threads[1].join(0.2)
-        return read_bytes(path)
+        return read(file, size)
 
-    monkeypatch.setattr(Path, "read_bytes", read_while_the_other_waits)
+    monkeypatch.setattr(recorder, "_read", read_while_the_other_waits)
     threads[0].start()
     for thread in threads:
         thread.join(10)
