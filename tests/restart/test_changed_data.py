@@ -138,7 +138,9 @@ def test_added_and_deleted_files_of_a_data_set_do_not(job, games):
 @pytest.mark.forks
 @pytest.mark.parametrize("name", ["games/0.json", "games/99.json", "games/100.json"])
 @pytest.mark.parametrize("in_worker", [False, True])
-def test_a_data_set_rolls_once_the_job_reads_a_new_or_changed_file(job, games, name, in_worker):
+def test_a_data_set_rolls_once_the_job_reads_a_new_or_changed_file(job, games, name, in_worker, monkeypatch):
+    monkeypatch.setattr(data_sets, "_PAUSE_FACTOR", 0)  # the file is read once, which must not fall into a pause
+
     def work():
         hooks.steps.rank.detach_after_fork()
         read_all([name])
