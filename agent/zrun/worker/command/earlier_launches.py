@@ -3,7 +3,7 @@
 When `zrun python train.py` reaches a Trainer with several devices, zrun has two ways to start the ranks:
 
 1. The script's process stays rank 0, and adds the other ranks to its job (spawned/lightning.py). This is the usual way.
-2. All ranks start anew as a separate job, a *launch*. This is the fallback.
+2. All ranks start again as a separate job, a *launch*. This is the fallback.
 
 Only a launch can resume the run of a launch. So if there is such a run to resume, zrun must take the second way again.
 """

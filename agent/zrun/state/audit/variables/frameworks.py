@@ -5,7 +5,7 @@ may hold an inference engine, whose tensors kill the rank if they are read while
 
 - A module has changed if its *version* has: the sum of its tensors' counts of writes in place. These miss an update
   through `.data`, and one that makes new tensors. Only if the source shows such an update, a checksum is added.
-  Tensors in a list or a dict may be an engine's, so they get one only if the script computes them anew.
+  Tensors in a list or a dict may be an engine's, so they get one only if the script recomputes them.
 - It is a plain copy, as for an evaluation, if the source only overwrites it.
 - The script has restored it by itself if a resume begins with another version than the training did.
 
@@ -188,7 +188,7 @@ def _is_overwritten(walk: VariableWalk, entry: Found) -> bool:
     writes = [write for write in _list_writes(walk, entry) if write.is_in_place]
     overwrites = [write for write in writes if write.form not in FROM_OLD_VALUE]
     if isinstance(entry.value, nn.Module):
-        # With both, it is an average with a warm-up, unless the whole module is loaded anew before each update.
+        # With both, it is an average with a warm-up, unless the whole module is reloaded before each update.
         loads = set(overwrites).intersection(walk.writes_in_training(entry))
         updates = set(writes).difference(overwrites)
         return bool(overwrites) and all(any(load.always_precedes(update) for load in loads) for update in updates)
