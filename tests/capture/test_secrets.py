@@ -25,6 +25,37 @@ def test_a_variable_of_a_captured_loop(declare):
     assert Graph.from_state_dict(state)[0].nodes[0]["members"] == {"word": "second-value", "n": 1}
 
 
+@pytest.mark.parametrize(
+    ("name", "form"),
+    [("HF_TOKEN", "{}"), ("WANDB_API_KEY", "{}"), ("GH_PAT", "ghp_{}"), ("DATABASE_URL", "postgresql://me:{}@db/runs")],
+)
+def test_a_credential_that_the_script_has_read_from_its_environment(declare, name, form):
+    first, second = form.format("first" * 7), form.format("second" * 7)
+    declare(first, name, is_redacted=False)
+    state = Graph([{"path": "args", "members": {"login": first}}]).state_dict({})
+    stored = encode({"header": f"Bearer {first}"}, "extra")
+    assert b"first" not in bytes(view_of(next(iter(state.values()))))
+    assert "first" not in str(stored)
+    declare(second, name, is_redacted=False)
+    assert Graph.from_state_dict(state)[0].nodes[0]["members"] == {"login": second}
+    assert decode(stored, {}.get) == {"header": f"Bearer {second}"}
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("EOS_TOKEN", "<|endoftext|>"),
+        ("INPUT_KEY", "conversations"),
+        ("DB_PASSWORD", "postgres"),
+        ("OPENAI_API_KEY", "/run/secrets/openai"),
+        ("DATA_URL", "https://example.com:8080/data"),
+    ],
+)
+def test_an_ordinary_variable_stays_in_the_state(declare, name, value):
+    declare(value, name, is_redacted=False)
+    assert encode(value, "extra") == value
+
+
 def test_a_copy_in_the_environment_is_neither_recorded_nor_compared(declare, monkeypatch):
     own = SimpleNamespace(texts=lambda: {"train.py": "os.environ['COPY'] = word"})
     described = []

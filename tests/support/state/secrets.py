@@ -3,7 +3,7 @@
 import pytest
 
 from zrun.core import env
-from zrun.core.ipc.rank_secrets import declared_secrets, given_credentials
+from zrun.core.ipc.rank_secrets import declared_secrets, given_credentials, secrets_in_state
 from zrun.core.ipc.settings import RankSettings
 
 
@@ -14,7 +14,9 @@ def declare(monkeypatch):
         monkeypatch.setenv(name, value)
         declared_secrets.cache_clear()
         given_credentials.cache_clear()
+        secrets_in_state.cache_clear()
 
     yield declare
     declared_secrets.cache_clear()
     given_credentials.cache_clear()
+    secrets_in_state.cache_clear()

@@ -31,7 +31,7 @@ from typing import Any, Final
 
 import torch
 
-from zrun.core.ipc.rank_secrets import declared_secrets, given_credentials, hide_in_state, reveal_in_state
+from zrun.core.ipc.rank_secrets import given_credentials, hide_in_state, reveal_in_state, secrets_in_state
 from zrun.core.strings.text import map_leaves
 from zrun.restart.models.byte_view import view_of
 
@@ -65,7 +65,7 @@ class Graph:
         # The job's secrets must not reach a checkpoint. `from_state_dict` puts them back.
         if given_credentials():
             fields["nodes"] = list(map(_hide_named_values, self.nodes))
-        stored = map_leaves(fields, str, hide_in_state) if declared_secrets() or given_credentials() else fields
+        stored = map_leaves(fields, str, hide_in_state) if secrets_in_state() or given_credentials() else fields
         text = bytearray(json.dumps(stored, separators=(",", ":")).encode())
         text += b" " * (-len(text) % _BLOCK)
         return {f"text-{len(text)}": torch.frombuffer(text, dtype=torch.uint8), "memory": self.tensors}

@@ -1,4 +1,4 @@
-"""Keeps the job's declared secrets, and the credentials in its command, out of snapshots and checkpoints.
+"""Keeps declared secrets, and the credentials in the command and environment, out of snapshots and checkpoints.
 
 A string in the script's state may contain one, such as a URL with a token. A rank replaces the value with a reference
 when it saves the string, and puts the current value back when it loads it (see core/strings/secret_references.py).
@@ -12,6 +12,7 @@ from typing import Final
 
 from zrun.core import env
 from zrun.core.ipc.settings import RankSettings
+from zrun.core.strings import credentials
 from zrun.core.strings.secret_references import (
     CREDENTIAL_PREFIX,
     has_reference,
@@ -22,6 +23,8 @@ from zrun.core.strings.secret_references import (
 
 _SHORTEST_IN_STATE: Final = 8
 """A shorter value would be found in unrelated text, which a resume with a new value would then change."""
+_SHORTEST_UNDECLARED: Final = 12
+"""A shorter password may be an ordinary word."""
 
 
 @cache
@@ -36,17 +39,27 @@ def given_credentials() -> dict[str, str]:
     return {name: value for name, value in env.snapshot().items() if name.startswith(CREDENTIAL_PREFIX)}
 
 
+@cache
+def secrets_in_state() -> dict[str, str]:
+    """Return the values that are replaced wherever they occur, by the names of their variables."""
+    undeclared = {
+        name: value
+        for name, value in env.without_zrun_variables(env.snapshot()).items()
+        if len(value) >= _SHORTEST_UNDECLARED
+        and name.isidentifier()  # a reference can name no other variable
+        and credentials.hide_in_text(value, {}, name) != value
+    }
+    return undeclared | {name: value for name, value in declared_secrets().items() if len(value) >= _SHORTEST_IN_STATE}
+
+
 def hide_in_state(text: str, key: str = "") -> str:
     """`key` is the name of the attribute or the dict's key that has the text."""
-    if secrets := declared_secrets():
-        text = replace_secrets_with_references(
-            text, {name: value for name, value in secrets.items() if len(value) >= _SHORTEST_IN_STATE}
-        )
+    secrets = secrets_in_state()
+    if secrets and any(value in text for value in secrets.values()):
+        text = replace_secrets_with_references(text, secrets)
     given = given_credentials()
     if not given or not any(value in text for value in given.values()):
         return text
-    from zrun.core.strings import credentials
-
     recognized: dict[str, str] = {}
     hidden = credentials.hide_in_text(text, recognized, key)
     references = {value: reference_to(name) for name, value in given.items()}
@@ -57,8 +70,6 @@ def reveal_in_state(text: str) -> str:
     """Replace each reference with the secret's current value, even if the job no longer declares it."""
     if not has_reference(text):
         return text
-    from zrun.core.strings import credentials  # most ranks never need its patterns
-
     # A credential's name has its value's digest. If the job has been given a new value, only the label is the same.
     replaced = {}
     for name in credentials.REFERENCE.findall(text):
