@@ -177,6 +177,8 @@ class Persisted(msgspec.Struct, frozen=True):
     error: str = ""
     pruned: tuple[int, ...] = ()
     """The steps of the milestones that this node's writer has deleted to make room."""
+    deleted_copies: tuple[ResumeRisk, ...] = ()
+    """Likewise for zrun's copies of the script's saves. See SAVE_NOT_KEPT."""
 
 
 class HeldMemory(msgspec.Struct, frozen=True, array_like=True):

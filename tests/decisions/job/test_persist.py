@@ -60,6 +60,15 @@ def test_the_verdict_names_the_milestones_that_made_room():
     assert verdict_view(job)["reason"].endswith("zrun deleted the older checkpoints of these steps: 10")
 
 
+def test_the_verdict_points_to_no_copy_that_made_room():
+    kept = [RiskReported(1, ResumeRisk("earlier-save-kept", name, f"/kept/{name}")) for name in ("best", "last")]
+    play = failing(committed(1, 50), *kept)
+    deleted = ResumeRisk("earlier-save-not-kept", "deleted", "/kept/last/model.pt")
+    written = msgspec.structs.replace(WRITTEN, deleted_copies=(deleted,))
+    play.given(heard("a", "idle", 1, snapshot=HELD, persisted=written))
+    assert [news.what for news in play.done().replaced_saves] == ["best", "deleted"]
+
+
 def test_advice_to_fix_a_bug_is_followed_by_the_command_to_continue():
     play = running().given(committed(1, 50))
     fails(play, 1, raised(1), step=60)

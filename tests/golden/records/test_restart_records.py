@@ -99,6 +99,14 @@ def test_copies_that_were_given_up_are_known_from_a_record_of_0_12(tmp_path):
     assert stored["event"] == replaced_saves.GIVEN_UP
 
 
+def test_a_preserved_save_may_make_room_after_a_record_of_0_12(tmp_path):
+    place = tmp_path / "preserved/attempt-1/last.pt"
+    write(place, "trained")
+    fields = {"path": "/project/last.pt", "place": str(place), "folder": str(place.parent), "release": "0.12.0"}
+    (copies,) = replaced_saves.list_copies(store_ledger(tmp_path, entry("preserved-save", 2, **fields)).read())
+    assert (copies.places, copies.is_last_resort) == ({place}, True)
+
+
 def test_a_copy_of_a_checkpoint_is_known_by_its_digest(tmp_path):
     (tmp_path / "model.pt").write_text("weights")
     (tmp_path / "optimizer.pt").write_bytes(bytes(range(251)) * 1000)

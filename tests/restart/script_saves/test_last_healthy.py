@@ -8,6 +8,7 @@ import pytest
 from zrun.core.ipc.events import RankEventReader, RankEventWriter
 from zrun.core.ipc.settings import RankSettings
 from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves.keeping.backups import Backups
 from zrun.restart.script_saves.keeping.last_healthy import LastHealthySave
 from zrun.watch.rank.context import RankContext
@@ -21,7 +22,7 @@ def test_a_save_of_the_step_before_the_bad_loss_does_not_displace_the_one_before
         rank = RankContext(0, 2, 1, RankSettings(), event_writer=notes)
         recorder_of(rank).watch(28, {"loss": 1.0})
         recorder_of(rank).watch(29, {"loss": math.nan})
-        keeper = LastHealthySave(rank, Backups(rank, tmp_path / "preserved"))
+        keeper = LastHealthySave(rank, Backups(rank, Ledger(tmp_path, 1, 0), tmp_path / "preserved"))
         for path in saves:
             path.write_text(path.name)
             keeper.protect([path], path, saves, in_place=False)

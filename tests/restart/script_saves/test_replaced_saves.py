@@ -492,13 +492,105 @@ def test_a_captured_loop_is_left_alone(begin, start):
     assert not KEPT.parent.exists()
 
 
-@pytest.mark.parametrize(("shortage", "is_deleted"), [(1, True), (1 << 30, False)])
-def test_zruns_own_checkpoint_gets_their_room_unless_that_is_in_vain(begin, monkeypatch, shortage, is_deleted):
-    run_first(begin)
+class SmallDisk:
+    """It has room for the saves that exist, and for `spare` more. With `is_quota`, its free space does not show that."""
+
+    def __init__(self, monkeypatch, spare, *, is_quota=False):
+        self.limit = self.used + spare * next(Path("out").iterdir()).stat().st_size
+        monkeypatch.setattr(file_system, "free_bytes", lambda _: 1 << 40 if is_quota else int(self.limit - self.used))
+        monkeypatch.setattr(os, "posix_fallocate", lambda _handle, _offset, size: self.require(size))
+
+    @property
+    def used(self):
+        statuses = [path.stat() for path in Path().rglob("*") if path.suffix in (".pt", ".tmp")]
+        return sum({status.st_ino: status.st_size for status in statuses}.values())
+
+    def require(self, size):
+        if self.used + size > self.limit:
+            fail(errno.ENOSPC)
+
+    def save(self, attempt, path, *, in_place=False):
+        """Write to an open file, which zrun cannot repeat."""
+        written = path if in_place else Path("out/new.tmp")
+        with written.open("wb") as file:
+            attempt.save(file)
+        self.require(0)
+        if not in_place:
+            written.replace(path)
+
+
+@pytest.mark.parametrize("is_quota", [False, True])
+@pytest.mark.parametrize(("in_place", "spare"), [(True, 0.5), (False, 1.5)])
+def test_saves_that_fit_without_the_copies_succeed(begin_managed, monkeypatch, in_place, spare, is_quota):
+    begin_managed(1).save(BEST).save(LAST)
+    disk = SmallDisk(monkeypatch, spare, is_quota=is_quota)
+    for number in (2, 3):
+        attempt = begin_managed(number)
+        for path in (BEST, LAST, BEST):
+            disk.save(attempt, path, in_place=in_place)
+        assert news(attempt)
+
+
+@pytest.mark.parametrize("is_quota", [False, True])
+def test_the_copy_stays_until_a_growing_series_needs_its_room(begin, monkeypatch, is_quota):
+    best = run_first(begin)
+    disk = SmallDisk(monkeypatch, 3.5, is_quota=is_quota)
     second = begin(2).save(BEST)
+    for epoch in (1, 2, 3):
+        assert read(KEPT) == best
+        disk.save(second, Path(f"out/epoch-{epoch}.pt"))
+    assert "were deleted to leave room" in news(second)[-1]
+
+
+def test_the_first_copy_does_not_go_for_the_next(begin_managed, monkeypatch):
+    begin_managed(1).save(BEST).save(LAST)
+    best = best_files()
+    disk = SmallDisk(monkeypatch, 2.5)
+    for number in (2, 3):
+        attempt = begin_managed(number)
+        for path in (BEST, LAST, BEST):
+            disk.save(attempt, path)
+        assert read(KEPT) == best
+
+
+def test_a_copy_outlasts_the_write_for_which_there_is_just_room_but_not_the_next_step(begin, monkeypatch):
+    best = run_first(begin)
+    SmallDisk(monkeypatch, 1.1)
+    second = begin(2)
+    with BEST.open("wb") as file:
+        second.save(file)
+        assert read(KEPT) == best
+    second.train()  # its logs may need the room
+    assert not KEPT.exists()
+
+
+def test_each_rank_that_saves_counts(begin, monkeypatch):
+    run_first(begin)
+    begin(1, rank=1, world_size=2).save("out/shard.pt").train()
+    SmallDisk(monkeypatch, 1.5)
+    begin(2, world_size=2)
+    with BEST.open("wb"):
+        assert not KEPT.exists()
+
+
+@pytest.mark.parametrize(("spare", "is_kept"), [(1.5, False), (2.5, True)])
+def test_a_checkpoint_that_was_never_loaded_makes_room_too(begin, start, monkeypatch, spare, is_kept):
+    begin(1).save(LAST).train()
+    disk = SmallDisk(monkeypatch, spare)
+    second = start(2).train(2)
+    for _ in range(2):
+        disk.save(second, LAST)
+        second.train(2)
+    assert Path("run/preserved/attempt-1/out/last.pt").exists() == is_kept
+
+
+def test_a_plain_loop_gets_no_further_copy_once_one_has_made_it_fail(begin, monkeypatch):
+    run_first(begin)
+    second = begin(2).save(BEST).save(LAST).train()
     monkeypatch.setattr(room, "current_rank", lambda: second.rank)
-    assert room.make_room_for_checkpoint(Path("run/checkpoints/next").absolute(), shortage) == is_deleted
-    assert KEPT.exists() != is_deleted
+    assert room.make_room(OSError(errno.ENOSPC, "No space left on device"), LAST)
+    (what,) = news(begin(3).save(BEST))
+    assert "could not preserve" in what
 
 
 def test_no_listener_runs_while_a_save_is_preserved(begin):

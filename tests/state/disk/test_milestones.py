@@ -7,7 +7,9 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
+import torch
 import torch.distributed as dist
+from tests.support.restart.kept_copies import keep_copy
 from tests.support.state.checkpointer import Folder, Job, save
 from tests.support.state.scripts import Run, loop
 from tests.support.state.threads import Threads
@@ -20,10 +22,13 @@ from zrun.formats.checkpoint import pins
 from zrun.formats.checkpoint.directory import scan
 from zrun.formats.checkpoint.verify import verify
 from zrun.restart.script_saves import room
+from zrun.restart.script_saves.keeping.copies import KeptCopies
 from zrun.state.disk import space
 from zrun.state.disk.milestones import RoomForSave, RoomForScript
 from zrun.state.disk.write_errors import DiskFullError
+from zrun.state.snapshot.final_parts import FinalPart, PartWriter
 from zrun.watch.errors import failed_writes
+from zrun.watch.objects.shards import Shard
 from zrun.watch.rank.context import RankContext
 
 SMALL = Job(width=100)
@@ -50,7 +55,7 @@ class Disk:
 
     @property
     def free(self):
-        return self.limit - sum(file.stat().st_size for file in self.folder.path.rglob("*.safetensors"))
+        return self.limit - sum(file.stat().st_size for file in self.folder.path.parent.rglob("*.safetensors"))
 
     @property
     def shown_free(self):
@@ -174,7 +179,10 @@ def test_all_ranks_write_again_after_a_quota_has_refused_one(disk):
 
 def test_writers_of_one_snapshot_make_room_once(disk):
     disk.fill(disk.open())
-    writers = [RoomForSave(disk.milestones, disk.size, disk.milestones.find()) for _ in range(3)]
+    writers = [
+        RoomForSave(disk.folder.path, disk.size, disk.milestones, KeptCopies(print), disk.milestones.find())
+        for _ in range(3)
+    ]
     assert [writer.make() for writer in writers] == [True] * 3
     assert disk.deleted == [10]
 
@@ -213,21 +221,48 @@ def test_the_scripts_save_is_repeated_until_it_fits(disk, hold, has_peers):
     assert disk.steps() == [50, 55]
 
 
-@pytest.mark.parametrize(("held", "fits"), [(1, True), (0.2, False)])
-def test_a_save_gets_the_room_of_the_scripts_kept_files_if_that_is_enough(disk, monkeypatch, held, fits):
-    def free_part():
-        disk.limit += int(held * disk.size)
-        return True
+@pytest.fixture
+def keep(disk, tmp_path, monkeypatch):
+    """Fills the disk without milestones, and returns copies of the script's saves, with sizes in checkpoints."""
+    monkeypatch.setattr("zrun.watch.rank.context._here", [RankContext(0, 1, 1, RankSettings())])
 
-    checkpointer = disk.fill(disk.open(is_default=False))
-    limit = disk.limit
-    holder = room.SpaceHolder(disk.folder.path, free_part, free_part, lambda: int(held * disk.size))
-    rank = RankContext(0, 1, 2, RankSettings())
-    rank.part(room.HolderSources).sources.append(lambda: [holder])
-    monkeypatch.setattr(room, "current_rank", lambda: rank)
+    def keep(*sizes):
+        disk.checkpointer = disk.fill(disk.open(is_default=False))
+        free = disk.free
+        places = [
+            keep_copy(tmp_path, monkeypatch, int(size * disk.size), f"{name}.safetensors")
+            for name, size in zip(("best", "last"), sizes, strict=False)
+        ]
+        disk.limit += free - disk.free
+        return places
+
+    return keep
+
+
+@pytest.mark.parametrize(("held", "fits"), [(1, True), (0.2, False)])
+def test_a_save_gets_the_room_of_the_scripts_kept_files_if_that_is_enough(disk, keep, held, fits):
+    (place,) = keep(held)
+    assert space.measure_after(disk.size, disk.folder.path).fits(1) == fits
     with nullcontext() if fits else pytest.raises(DiskFullError):
-        save(checkpointer, SMALL, 57)
-    assert (57 in disk.steps(), disk.limit > limit) == (fits, fits)
+        save(disk.checkpointer, SMALL, 57)
+    assert (57 in disk.steps(), place.exists()) == (fits, not fits)
+
+
+@pytest.mark.parametrize("is_quota", [False, True])
+def test_the_part_of_a_loop_that_was_left_gets_that_room_too(disk, keep, is_quota):
+    places = keep(1, 1)
+    disk.is_quota = is_quota
+    header = {"job": "toy-1", "attempt": 1, "step": 57, "rank": 0, "world_size": 2}
+    part = FinalPart(header, copies=[Shard.from_whole_tensor("weight", torch.ones(disk.size // 4))])
+    PartWriter(disk.folder.path, "toy", part).write(None)
+    assert [place.exists() for place in places] == [True, False]
+
+
+def test_writers_of_one_snapshot_delete_one_copy(disk, keep):
+    places = keep(1, 1)
+    writers = [RoomForSave(disk.folder.path, disk.size, None, KeptCopies(print)) for _ in range(3)]
+    assert [writer.make() for writer in writers] == [True] * 3
+    assert [place.exists() for place in places] == [True, False]
 
 
 def test_ranks_that_run_out_together_delete_one_milestone(disk):

@@ -3,10 +3,12 @@
 import errno
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from safetensors.torch import load_file
 from tests.support import buckets
+from tests.support.restart.kept_copies import keep_copy
 from tests.support.state.checkpointer import Folder, Job, save
 from tests.support.state.snapshot_cluster import ROWS, cluster, shards
 
@@ -165,6 +167,26 @@ def test_corrupt_memory_is_not_committed(persist, tmp_path):
     with pytest.raises(CheckpointError, match="sharded is corrupt in memory"):
         persist()
     assert left(tmp_path) == []
+
+
+@pytest.mark.usefixtures("persist")
+@pytest.mark.parametrize("beside_ranks", [False, True])
+@pytest.mark.parametrize("is_quota", [False, True])
+def test_a_copy_of_the_scripts_save_makes_room(tmp_path, monkeypatch, is_quota, beside_ranks):
+    place = keep_copy(tmp_path, monkeypatch, 1 << 20)
+    write = NewLocalFile.write
+
+    def write_if_room(file, view):
+        if place.exists():
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+        write(file, view)
+
+    monkeypatch.setattr(NewLocalFile, "write", write_if_room)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=(is_quota or not place.exists()) << 20))
+    deleted = []
+    options = {"beside_ranks": beside_ranks, "on_copies_deleted": lambda _, gone: deleted.append(gone)}
+    assert persist_newest(tmp_path / "checkpoints", "j", "toy", 0, **options)["step"] == 5
+    assert deleted == [place.parent]
 
 
 def test_a_full_disk_is_left_as_it_was(persist, tmp_path, monkeypatch):

@@ -29,6 +29,7 @@ from zrun.restart.script_saves.extra_saves import extra_saves_of
 from zrun.restart.script_saves.keeping.original_keeper import OriginalKeeper
 from zrun.restart.script_saves.keeping.other_weights import OtherWeights
 from zrun.restart.script_saves.keeping.replacement_keeper import ReplacementKeeper
+from zrun.restart.script_saves.keeping.reserve import Reserve
 from zrun.restart.script_saves.repeated_training import RepeatedTraining
 from zrun.restart.script_saves.resolving import resolve
 from zrun.restart.script_saves.rotation import RotationWarning
@@ -96,6 +97,11 @@ def _install(patches: Patches, rank: RankContext) -> None:
     rank.pollers.extend((tracker.recorder.open_save.poll, tracker.open_outputs.poll))
 
     _protect_earlier_files(rank, tracker)
+    reserve = Reserve(tracker)
+    tracker.listeners.append(reserve.on_event)
+    tracker.session_saves.listeners.append(reserve.on_event)
+    ledger.listeners.append(reserve.on_ledger_entry)
+    rank.step_listeners.append(reserve.step_counted)
 
     # An extra save must hide zrun's own file operations from the tracker, and listen to those of the script.
     extras = extra_saves_of(rank)

@@ -1,6 +1,6 @@
 """Gives the script the disk space that zrun holds, when one of the script's writes has failed for lack of it.
 
-Free space cannot be checked beforehand, because file systems do not show their quotas. So zrun waits for a failure.
+Free space does not show a quota. So zrun waits for a failure, except with its copies of saves (keeping/reserve.py).
 
 zrun's files may be the only copy of the training, so it deletes them only if their own file system is provably full.
 The proof is an errno such as ENOSPC. torch and NumPy report their failed writes without one, so zrun then makes a
@@ -31,8 +31,6 @@ class SpaceHolder:
     """Deletes the files. The holder then keeps from refilling the disk until there is room."""
     free_part: Callable[[], bool] | None = None
     """If set, it replaces `free` for a write that zrun repeats, for as long as it says that a further try may help."""
-    measure: Callable[[], int] | None = None
-    """Returns the bytes that it holds. Only those of `HolderSources` have it."""
 
 
 holders: list[SpaceHolder] = []
@@ -87,19 +85,6 @@ def make_room(error: BaseException | None, target: object = None, *, will_repeat
     return False  # the guard has turned an error into a warning
 
 
-def make_room_for_checkpoint(path: Path, shortage: int) -> bool:
-    """Free a part of the script's kept files for zrun's own save at `path`, and return whether to try that again.
-
-    Nothing goes unless they have at least `shortage` bytes, since that would be in vain. Raises OSError.
-    """
-    write = FailedWrite(path, is_full=True)
-    sources = current_rank().part(HolderSources).sources
-    helpful = [holder for source in sources for holder in source() if _could_help(holder, write)]
-    if sum(holder.measure() for holder in helpful if holder.measure is not None) < shortage:
-        return False
-    return any(holder.free_part is not None and holder.free_part() for holder in helpful)
-
-
 def retry_if_disk_full(write: Callable[[], _T], target: object = None) -> _T:
     """Call `write`, once more if `make_room` says so, and again while a holder frees further parts.
 
@@ -138,12 +123,16 @@ def _free_further_part(error: Exception, target: object) -> bool:
 def _could_help(holder: SpaceHolder, write: FailedWrite) -> bool:
     if not _is_on_failed_disk(holder.directory, write):
         return False
-    if holder.free_part is None or write.file is None:
+    return holder.free_part is None or shares_limit(holder.directory, write)
+
+
+def shares_limit(directory: Path, write: FailedWrite) -> bool:
+    """False if the write has met another quota than that of `directory`, whose files would then all go in vain."""
+    if write.file is None:
         return True
-    # One file system may have a quota for each folder. All the parts would then go in vain, one after the other.
-    # The holder's folder is probed before and after, since other ranks free and fill the disk meanwhile.
+    # The directory is probed before and after, since other ranks free and fill the disk meanwhile.
     lacks_space = failed_writes.lacks_space
-    return lacks_space(holder.directory) or not lacks_space(write.file.parent) or lacks_space(holder.directory)
+    return lacks_space(directory) or not lacks_space(write.file.parent) or lacks_space(directory)
 
 
 def _is_on_failed_disk(directory: Path, write: FailedWrite) -> bool:

@@ -77,14 +77,14 @@ class Tracker:
         """An earlier attempt has taken a step."""
         self.earlier_files = history.existing_saved_files(self.entries)
         """The files of earlier attempts that this process has not replaced yet."""
-        self._backups = Backups(rank, run_dir / kept_files.STORE)
+        self.backups = Backups(rank, ledger, run_dir / kept_files.STORE)
         """Keeps earlier files that the script is about to overwrite or delete."""
         self._thread = threading.local()
         self._training = training_of(rank)
         verifier = verifier_of(rank)
 
         # The restart: giving the script its checkpoint, getting it through its set-up, and seeing whether it resumes.
-        self.handover = Handover(rank, ledger, self.entries, self._backups.folder)
+        self.handover = Handover(rank, ledger, self.entries, self.backups.folder)
         """Passes a restarted script its checkpoint."""
         if any(entry["event"] == history.MISSED for entry in self.entries):
             add_files = partial(add_missed_files, self.handover.earlier_saves)
@@ -123,7 +123,7 @@ class Tracker:
             recorder=self.recorder,
             resumption=self.resumption,
             output=self.earlier_output_handler,
-            backups=self._backups,
+            backups=self.backups,
             removed=self._removed_saves,
         )
 
@@ -150,8 +150,8 @@ class Tracker:
         run_dir = Path(env.get(env.RUN_DIR))
         self.ledger.move_to(Path(env.get(env.ATTEMPT_DIR)).parent, self.rank.rank)
         evidence.references.move_to(self.ledger.node_dir, self.rank.rank)
-        self._backups.folder = run_dir / kept_files.STORE
-        self.handover.backup_dir = self._backups.folder
+        self.backups.folder = run_dir / kept_files.STORE
+        self.handover.backup_dir = self.backups.folder
         self.ignored_dirs[:] = _list_ignored_dirs(run_dir)
         self.appends.own_dirs = list_own_folders()
 
@@ -281,7 +281,7 @@ class Tracker:
 
     def preserve(self, path: Path, attempt: int) -> Path:
         """Keep a copy of a file as `attempt` has left it, unless one exists. Return the copy's path. Raises OSError."""
-        place = self._backups.place_of(path, attempt)
+        place = self.backups.place_of(path, attempt)
         # `locate` finds the file even if zrun has renamed its output folder.
         copy = kept_files.keep(self.earlier_output_handler.locate(path), [place], kept_files.copy)
         self.earlier_files.pop(path, None)

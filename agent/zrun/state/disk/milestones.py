@@ -4,7 +4,8 @@ A *milestone* is a checkpoint that stays because of `checkpoint.keep.every`. Whi
 default, each of its states has a *mark* among its values. A checkpoint without the mark is never deleted here, and
 neither is one that would stay without `keep.every`, such as the newest or a pinned one.
 
-A quota does not show in the free space, so milestones go only after a save has been refused.
+A quota does not show in the free space, so milestones go only after a save has been refused. If they are not enough,
+zrun's copies of the script's saves go too.
 """
 
 import time
@@ -15,9 +16,10 @@ from typing import Final
 from zrun.core.host.file_system import free_bytes
 from zrun.core.strings.formatting import format_list
 from zrun.formats.checkpoint import pruning
-from zrun.formats.checkpoint.directory import CheckpointInfo, scan
+from zrun.formats.checkpoint.directory import CONTROL, CheckpointInfo, scan
 from zrun.formats.checkpoint.retention import RetentionPolicy
 from zrun.formats.checkpoint.summaries import RETENTION_MARK
+from zrun.restart.script_saves.keeping.copies import KeptCopies
 from zrun.watch.errors import failed_writes
 
 MARK: Final = RETENTION_MARK
@@ -79,26 +81,66 @@ class DefaultMilestones:
 
 
 class RoomForSave:
-    """Makes room for one of zrun's saves, of a known size.
+    """Makes room for one of zrun's saves, of a known size. Every writer creates one before its first try.
 
     As many milestones go as the save needs, or none if all would not be enough. Under a quota they go one at a time, up
-    to twice the size of the save.
+    to twice the size of the save. Then the `copies` of the script's saves go in the same way, without that limit.
 
     Several processes may write one snapshot. They pass the milestones that they have `seen` before they began, so that
     each can tell whether another has made room since.
     """
 
-    def __init__(self, milestones: DefaultMilestones, size: int, seen: list[CheckpointInfo] | None = None) -> None:
-        self._milestones = milestones
+    def __init__(
+        self,
+        directory: Path,
+        size: int,
+        milestones: DefaultMilestones | None,
+        copies: KeptCopies,
+        seen: list[CheckpointInfo] | None = None,
+    ) -> None:
+        self._directory = directory
         self._size = size
+        self._milestones = milestones
         self._seen = seen
         self._freed = 0
+        self._copies = copies
+        self._seen_copies = copies.find_beside(directory)
 
     def make(self, written: int = 0) -> bool:
         """Call it after the save was refused, with the bytes of it that stay. Return whether to try again."""
-        directory = self._milestones.directory
+        needed = self._size - written
+        if self._milestones is not None and self._delete_milestones(self._milestones, needed):
+            return True
+        return self._delete_copies(needed)
+
+    def _delete_copies(self, needed: int) -> bool:
+        candidates = self._copies.find_beside(self._directory)
+        free = free_bytes(self._directory)
+        if any(copies not in candidates for copies in self._seen_copies):  # another writer was first
+            self._seen_copies = candidates
+            if not candidates:
+                self._await_room(free, needed)
+            return True
+        if not candidates:
+            return False
+
+        in_milestones = 0 if self._milestones is None else self._milestones.total_bytes()
+        shortage = max(1, needed - free - in_milestones) if free >= 0 else 1
+        if not self._copies.free_for_checkpoint(candidates, self._directory / CONTROL, shortage):
+            return False
+        self._seen_copies = self._copies.find_beside(self._directory)
+        self._await_room(free, needed)
+        return True
+
+    def _await_room(self, free_before: int, needed: int) -> None:
+        deadline = time.monotonic() + _FREED_WITHIN_S
+        while 0 <= free_bytes(self._directory) <= free_before < needed and time.monotonic() < deadline:
+            time.sleep(0.1)
+
+    def _delete_milestones(self, milestones: DefaultMilestones, needed: int) -> bool:
+        directory = self._directory
         # The list comes before the measurement, so that a milestone that is just being deleted counts at least once.
-        candidates = self._milestones.find()
+        candidates = milestones.find()
         pruning.empty_trash(directory)
         if self._seen is not None and _has_lost_oldest(self._seen, candidates):
             self._seen = candidates
@@ -108,7 +150,6 @@ class RoomForSave:
             return False
 
         free = free_bytes(directory)
-        needed = self._size - written
         # If the free space seems enough, a quota has refused an unknown amount. One milestone is then tried at a time.
         shortage = needed - free if 0 <= free < needed else 1
         chosen: list[CheckpointInfo] = []
@@ -117,13 +158,11 @@ class RoomForSave:
                 return False  # all of them would go in vain
             chosen.append(candidates[len(chosen)])
 
-        self._milestones.delete(chosen)
+        milestones.delete(chosen)
         self._freed += sum(map(size_of, chosen))
         if self._seen is not None:
             self._seen = candidates[len(chosen) :]
-        deadline = time.monotonic() + _FREED_WITHIN_S
-        while 0 <= free_bytes(directory) <= free < needed and time.monotonic() < deadline:
-            time.sleep(0.1)
+        self._await_room(free, needed)
         return True
 
 

@@ -17,16 +17,15 @@ from typing import Any
 import torch
 
 from zrun.core.errors import CheckpointError
-from zrun.core.host.file_system import free_bytes
 from zrun.core.release import RELEASE
 from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath, parse_location
 from zrun.core.strings.formatting import current_timestamp
-from zrun.formats.checkpoint.directory import CONTROL, parse_in_place_name
+from zrun.formats.checkpoint.directory import parse_in_place_name
 from zrun.formats.checkpoint.file_index import INDEX, encode_index
 from zrun.formats.checkpoint.manifest import FORMAT, OMITTING_FORMAT, Manifest, Omitted, ShardFile
 from zrun.restart.drill.kill_points import reached
-from zrun.restart.script_saves.room import make_room_for_checkpoint
+from zrun.restart.script_saves.keeping.copies import copies_of
 from zrun.state.components.comparison import collect_catalog
 from zrun.state.components.merged_values import collect_values
 from zrun.state.components.verified_state import CapturedState, HostCopy
@@ -40,6 +39,7 @@ from zrun.state.parts import Parts
 from zrun.state.tensors.safetensors_file import Span, write
 from zrun.state.tensors.staging import StagingBuffers
 from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import current_rank
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +148,9 @@ class DiskSaver:
             fencing.check_claim(self.directory, claim)
             return [str(commit.publish(unfinished, manifest, self._warn)), sum(file.bytes for file in files)]
 
-        room = RoomForSave(self.milestones, needed_bytes) if self.milestones is not None else None
+        room = None
+        if self.background_consensus.rank == 0 and isinstance(self.directory, Path):
+            room = RoomForSave(self.directory, needed_bytes, self.milestones, copies_of(current_rank()))
         while True:
             try:
                 return self._try_once(staged, needed_bytes, claim, publish)
@@ -156,21 +158,16 @@ class DiskSaver:
                 # All ranks have the same error, so they agree on whether to ask.
                 if not isinstance(self.directory, Path) or not lacks_room(error):
                     raise
-                if not self._run_on_rank_zero(partial(self._make_room, self.directory, room, needed_bytes, claim)):
+                if not self._run_on_rank_zero(partial(self._make_room, room, claim)):
                     raise
 
-    def _make_room(self, directory: Path, room: RoomForSave | None, needed_bytes: int, claim: FencingToken) -> bool:
-        """On rank 0, delete milestones or else the script's kept files for a refused save. Return whether to retry."""
+    def _make_room(self, room: RoomForSave | None, claim: FencingToken) -> bool:
+        """On rank 0, make room for a refused save, and return whether to try again."""
         try:
-            fencing.check_claim(directory, claim)
-            if room is not None and room.make():
-                return True
-            free = free_bytes(directory)
-            in_milestones = 0 if self.milestones is None else self.milestones.total_bytes()
-            shortage = needed_bytes - free - in_milestones if free >= 0 else 0
-            return make_room_for_checkpoint(directory / CONTROL, shortage)
+            fencing.check_claim(self.directory, claim)
+            return room is not None and room.make()
         except OSError as error:
-            self._warn(f"old checkpoints in {directory} could not be removed: {error}")
+            self._warn(f"old checkpoints in {self.directory} could not be removed: {error}")
             return False
 
     def _try_once(

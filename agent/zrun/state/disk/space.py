@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -17,11 +18,13 @@ from zrun.core.storage.factory import get_storage
 from zrun.core.storage.path import StoragePath
 from zrun.core.strings.formatting import format_size
 from zrun.formats.checkpoint.directory import scan
+from zrun.restart.script_saves.keeping.copies import copies_of
 from zrun.state.components.optimizer import get_class_name
 from zrun.state.components.train_state import TrainState
 from zrun.state.disk.milestones import DefaultMilestones
 from zrun.state.disk.write_errors import SPACE_HINT, make_disk_full_error
 from zrun.watch.objects.engines.adapter import Partition
+from zrun.watch.rank.context import current_rank
 
 _TENSORS_PER_PARAMETER: Final = {
     "Adam": 2,
@@ -122,12 +125,20 @@ def measure(train_state: TrainState, directory: StoragePath, omitted_bytes: int 
     """Return the room before a training's first step. Checkpoints will omit `omitted_bytes` of the state."""
     sizes = _sizes(directory)
     needed = sizes[0] if sizes else max(0, estimate(train_state) - omitted_bytes)
-    return Room(needed, sum(sizes), get_storage(directory).free_bytes(directory))
+    return Room(needed, sum(sizes), _available_bytes(directory))
 
 
 def measure_after(saved_bytes: int, directory: StoragePath) -> Room:
     """Return the room after a save of this size. The state may have outgrown the estimate, and others fill the disk."""
-    return Room(saved_bytes, sum(_sizes(directory)), get_storage(directory).free_bytes(directory))
+    return Room(saved_bytes, sum(_sizes(directory)), _available_bytes(directory))
+
+
+def _available_bytes(directory: StoragePath) -> int:
+    """The free space, with that of zrun's copies of the script's saves, which go if a write needs it."""
+    free = get_storage(directory).free_bytes(directory)
+    if free < 0 or not isinstance(directory, Path):
+        return free
+    return free + copies_of(current_rank()).measure_beside(directory)
 
 
 def _sizes(directory: StoragePath) -> list[int]:

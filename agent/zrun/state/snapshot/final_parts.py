@@ -32,6 +32,7 @@ from zrun.formats.checkpoint.file_index import INDEX, encode_index
 from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.formats.checkpoint.manifest import FORMAT, Omitted, ShardFile, per_rank_name
 from zrun.restart.models.checksums import checksums
+from zrun.restart.script_saves.keeping.copies import copies_of
 from zrun.state.components.comparison import collect_catalog, stored_as
 from zrun.state.components.merged_values import merge
 from zrun.state.disk import commit, fencing
@@ -46,6 +47,7 @@ from zrun.state.tensors.safetensors_file import Span, write
 from zrun.state.tensors.staging import StagingBuffers
 from zrun.watch.objects.shards import Replication, Shard
 from zrun.watch.rank.consensus import Consensus
+from zrun.watch.rank.context import current_rank
 
 _NUMBER: Final = ".00"
 """Keeps the folder's name apart from those of the attempt's drafts and saves, which have 0, 1, 2 and so on."""
@@ -145,7 +147,9 @@ class PartWriter:
         return self._add_description(draft, part)
 
     def _write_making_room(self, draft: Draft, milestones: DefaultMilestones | None) -> None:
-        room = None if milestones is None else RoomForSave(milestones, self._part.bytes)
+        room = None
+        if isinstance(self._directory, Path):
+            room = RoomForSave(self._directory, self._part.bytes, milestones, copies_of(current_rank()))
         while True:
             try:
                 self._write_file(draft)

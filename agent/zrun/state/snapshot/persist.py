@@ -18,8 +18,8 @@ so they know which nodes have a writer. A writer that is alone writes all files.
 With --beside-ranks, the ranks are still on their way to a final save. The writer then leaves room for that on the disk,
 and writes nothing if they are saving already.
 
-No other checkpoint is deleted, except milestones that make room (zrun.state.disk.milestones). The last line of
-the output is the result, as JSON.
+No other checkpoint is deleted, except milestones that make room, as do zrun's copies of the script's saves
+(zrun.state.disk.milestones). The last line of the output is the result, as JSON.
 """
 
 import json
@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zrun.core import env
+from zrun.core.diagnosis.risks import SAVE_NOT_KEPT
 from zrun.core.errors import CheckpointError, DamagedError, StoreError
 from zrun.core.storage import reads
 from zrun.core.storage.factory import get_storage
@@ -43,6 +44,7 @@ from zrun.formats.checkpoint.directory import CheckpointInfo, claimed_resume_ste
 from zrun.formats.checkpoint.drafts import Draft
 from zrun.formats.checkpoint.leftovers import list_unfinished
 from zrun.formats.checkpoint.retention import RetentionPolicy
+from zrun.restart.script_saves.keeping.copies import KeptCopies
 from zrun.state.disk import commit, fencing
 from zrun.state.disk.milestones import MARK, DefaultMilestones, RoomForSave
 from zrun.state.disk.write_errors import explain_error, is_full, lacks_room
@@ -70,6 +72,7 @@ def main() -> None:
     status = Path(sys.argv[2]) if sys.argv[2:] else None
     beside_ranks = "--beside-ranks" in sys.argv[3:]
     pruned: list[int] = []
+    deleted_copies: list[dict[str, str]] = []
     try:
         result = persist_newest(
             directory,
@@ -79,12 +82,16 @@ def main() -> None:
             status,
             beside_ranks=beside_ranks,
             on_deleted=pruned.extend,
+            on_copies_deleted=lambda what, gone: deleted_copies.append(
+                {"code": SAVE_NOT_KEPT, "what": what, "hint": str(gone)}
+            ),
         )
     except OSError as error:
         result = {"error": str(explain_error(error, directory))}
     except CheckpointError as error:
         result = {"error": str(error)}
-    print(json.dumps(result | {"seconds": time.monotonic() - started_at, "pruned": pruned}))
+    seconds = time.monotonic() - started_at
+    print(json.dumps(result | {"seconds": seconds, "pruned": pruned, "deleted_copies": deleted_copies}))
 
 
 def persist_newest(
@@ -96,11 +103,13 @@ def persist_newest(
     *,
     beside_ranks: bool = False,
     on_deleted: Callable[[list[int]], None] = lambda _: None,
+    on_copies_deleted: Callable[[str, Path], None] = lambda *_: None,
 ) -> dict[str, Any]:
     """Take part in writing the newest snapshot that is complete and intact, unless a checkpoint is as new.
 
     Returns the new checkpoint's attempt, step, batch, path and bytes, whoever has committed it, or {} without one.
-    `on_deleted` gets the steps of the milestones that were deleted to make room.
+    `on_deleted` gets the steps of the milestones that were deleted to make room. `on_copies_deleted` is the `report` of
+    KeptCopies.
 
     Raises:
         CheckpointError: If newer snapshots exist and none is usable, or the directory has a new owner.
@@ -114,7 +123,10 @@ def persist_newest(
 
     find_newest = partial(_find_newest, directory, job)
     previous = reads.retry(find_newest)
-    NodeWriter(directory, job, name, node_rank, status, beside_ranks=beside_ranks, on_deleted=on_deleted).run()
+    copies = KeptCopies(on_copies_deleted)
+    NodeWriter(
+        directory, job, name, node_rank, status, beside_ranks=beside_ranks, on_deleted=on_deleted, copies=copies
+    ).run()
     newest = reads.retry(find_newest)
     # No writer has added a checkpoint, as when the disk was already as new as the snapshots.
     if newest is None or newest.manifest is None or (previous is not None and newest.step <= previous.step):
@@ -157,8 +169,10 @@ class NodeWriter:
         *,
         beside_ranks: bool,
         on_deleted: Callable[[list[int]], None] = lambda _: None,
+        copies: KeptCopies,
     ) -> None:
         self._on_deleted = on_deleted
+        self._copies = copies
         self._beside_ranks = beside_ranks
         self._directory = directory
         self._job = job
@@ -243,16 +257,17 @@ class NodeWriter:
         draft = Draft.of_snapshot(self._directory, key.attempt, key.step, by_manifest=by_manifest)
         self._begun_drafts.append((draft, layout))
 
-        milestones = self._default_milestones(files)
-        if milestones is None:
+        if not isinstance(self._directory, Path):
             self._complete(draft, key, files, survey)
             return
 
+        milestones = self._default_milestones(files)
         seen: list[CheckpointInfo] = []
         with suppress(OSError):  # the snapshot may need no room
-            seen = milestones.find()
+            seen = [] if milestones is None else milestones.find()
+        room = RoomForSave(self._directory, files.bytes, milestones, self._copies, seen)
         try:
-            self._complete_making_room(draft, key, files, survey, RoomForSave(milestones, files.bytes, seen))
+            self._complete_making_room(draft, key, files, survey, room)
         finally:
             # Only one writer's result may be heard, so each tells of the others' deletions too.
             with suppress(OSError):
@@ -315,8 +330,9 @@ class NodeWriter:
         for folder, step, attempt in list_unfinished(self._directory):
             if attempt == key.attempt and step >= key.step and not drafts.has_draft_name(folder):
                 return True
-        # A negative value means that the free space is unknown.
-        return 0 <= get_storage(self._directory).free_bytes(self._directory) < 2 * files.bytes
+        free = get_storage(self._directory).free_bytes(self._directory)  # negative if it is unknown
+        spare = self._copies.measure_beside(self._directory) if isinstance(self._directory, Path) else 0
+        return free >= 0 and free + spare < 2 * files.bytes
 
     def _write_rank(self, draft: Draft, files: RankFiles, rank: int) -> int:
         token = secrets.token_hex(4)

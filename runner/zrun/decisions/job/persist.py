@@ -26,6 +26,7 @@ from zrun.decisions.job.membership.nodes import members
 from zrun.decisions.job.membership.silence import RECONNECT_S
 from zrun.decisions.job.progress import handle_checkpoint, handle_pruned
 from zrun.decisions.job.recovery.late_errors import account_for_changed_files
+from zrun.decisions.job.replaced_saves import record_replaced_save
 from zrun.decisions.job.state import Conclusion, Job, Member, SnapshotWrite
 from zrun.decisions.transitions import Stage
 from zrun.wire.order import End
@@ -170,6 +171,9 @@ def take_result(context: EventContext) -> Persisted | None:
         result = replace_fields(result, pruned=tuple(pruned))
         context.record("milestones-deleted", steps=pruned)
         handle_pruned(context, CheckpointsPruned(job.attempt, pruned))
+    for answer in answers:
+        for news in answer.deleted_copies:
+            record_replaced_save(job, news)
     job.snapshot_write = replace(write, result=result)
     if result.step:
         saved = CheckpointCommitted(

@@ -32,13 +32,13 @@ from zrun.decisions.events import ProtectionReported, RiskReported
 from zrun.decisions.job import last_save
 from zrun.decisions.job.context import EventContext
 from zrun.decisions.job.recovery.script_saves import has_resumed_at_unknown_step
+from zrun.decisions.job.replaced_saves import record_replaced_save
 from zrun.decisions.job.running import AT_UNKNOWN_STEP
 from zrun.decisions.job.state import AttemptRecord, Job
 from zrun.decisions.job.stop import abort
 from zrun.decisions.transitions import ACTIVE_STAGES
-from zrun.wire.risks import MAX_PER_CODE, ResumeRisk, should_add
+from zrun.wire.risks import ResumeRisk, should_add
 
-_MAX_LOST_SAVES = 3
 _FATAL = {
     **dict.fromkeys(SPOILING_RESTART, "the restart would spoil the training"),
     WEIGHTS_NOT_RESTORED: "the resume did not restore the weights",
@@ -83,16 +83,6 @@ def _record_changed_files(attempt: AttemptRecord, risk: ResumeRisk) -> None:
         attempt.changed_files += (risk,)
 
 
-def _record_replaced_save(job: Job, news: ResumeRisk) -> None:
-    """Keep the latest news, without any that points to a folder which has been deleted."""
-    known = [other for other in job.replaced_saves if other.what != news.what]
-    if news.code == SAVE_NOT_KEPT:
-        known = [other for other in known if other.code != SAVE_KEPT or other.hint != news.hint]
-    limit = MAX_PER_CODE if news.code == SAVE_KEPT else _MAX_LOST_SAVES
-    outdated = [other for other in (*known, news) if other.code == news.code][:-limit]
-    job.replaced_saves = [other for other in (*known, news) if other not in outdated]
-
-
 def handle_risk(context: EventContext, event: RiskReported) -> None:
     """Record a risk, and end the job if it is fatal.
 
@@ -106,7 +96,7 @@ def handle_risk(context: EventContext, event: RiskReported) -> None:
             _record_changed_files(ended, event.risk)
         return
     if event.risk.code in (SAVE_KEPT, SAVE_NOT_KEPT):
-        _record_replaced_save(job, event.risk)
+        record_replaced_save(job, event.risk)
         return
     if event.risk.code in (LAST_SAVE_FAILED, FINAL_WEIGHTS_SAVED):
         if (reporting := job.find_attempt(event.attempt)) is not None:

@@ -6,6 +6,8 @@ Each attempt has a folder for what it replaces, at the first of these that is on
     BESIDE/.zrun-preserved/JOB/replaced-in-attempt-2/out/best.pt
 
 `path` and `place` are as in kept_files.py. The *first copy* of a save is the oldest that is still there.
+
+The other rules that keep a save record it too, with PRESERVED. Those copies are the last to make room for a write.
 """
 
 import os
@@ -17,24 +19,32 @@ from pathlib import Path
 from typing import Final
 
 from zrun.core.storage import reads
-from zrun.formats.script_saves import kept_files
-from zrun.formats.script_saves.ledger import Entry
+from zrun.formats.script_saves import kept_files, originals
+from zrun.formats.script_saves.ledger import Entry, Ledger
 from zrun.formats.script_saves.saves import pattern
 
 KEPT: Final = "kept-before-replacement"
 """A ledger event: the content of `path` is now also at `place`, which lies in the attempt's `folder`."""
+PRESERVED: Final = "preserved-save"
+"""A ledger event with the same fields, for a save that another rule keeps. Its `folder` may have other files too."""
+EVENTS: Final = (KEPT, PRESERVED)
 GIVEN_UP: Final = "replaced-saves-given-up"
 """A ledger event: the copies were deleted for a write that zrun could not repeat, so later attempts make none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copies:
-    """The first copies in an attempt's folder, or else its later ones. They are deleted together."""
+    """Copies that are deleted together: a folder's first copies of one series, its later ones, or its PRESERVED."""
 
     folder: Path
     attempt: int
     are_first: bool
+    is_last_resort: bool
     places: set[Path]
+
+    @property
+    def store(self) -> Path:
+        return self.folder.parent
 
 
 def list_candidates(store: Path, attempt: int, root: Path, *, has_own_folder: bool) -> list[Path]:
@@ -45,6 +55,14 @@ def list_candidates(store: Path, attempt: int, root: Path, *, has_own_folder: bo
     return list(dict.fromkeys(place for beside in nearby for place in kept_files.places(store, name, beside)))
 
 
+def record_preserved(ledger: Ledger, store: Path, path: Path, place: Path) -> None:
+    """Record a `place` that `kept_files.places` has returned for this `store`."""
+    folder = next(
+        folder for folder in place.parents if folder.parent == store or folder.parent.parent.name == kept_files.FALLBACK
+    )
+    ledger.append(PRESERVED, path=str(path), place=str(place), folder=str(folder))
+
+
 def find_folders(entries: Sequence[Entry]) -> dict[Path, int]:
     """Return the folders that have been made, oldest first, each with its attempt. Some may be gone."""
     return {Path(entry["folder"]): entry["attempt"] for entry in entries if entry["event"] == KEPT}
@@ -53,22 +71,40 @@ def find_folders(entries: Sequence[Entry]) -> dict[Path, int]:
 def list_copies(entries: Sequence[Entry]) -> list[Copies]:
     """Return what is still there, in the order in which it may go: the later copies, oldest first, and then the first.
 
-    The oldest first copy comes last, because no restart had yet made the script forget its best score. Raises OSError.
+    The oldest first copy follows the others, because no restart had yet made the script forget its best score. The
+    PRESERVED come last, and not at all while zrun may yet end a restart and put them back. Raises OSError.
     """
+    events = EVENTS if originals.find_open_restart(entries) is None else (KEPT,)
     first_attempts: dict[str, int] = {}
-    groups: dict[tuple[Path, bool], Copies] = {}
+    groups: dict[tuple[Path, str], Copies] = {}
     for entry in entries:
-        if entry["event"] != KEPT or not reads.exists(place := Path(entry["place"])):
+        if entry["event"] not in events or not reads.exists(place := Path(entry["place"])):
             continue
         folder = Path(entry["folder"])
         name = place.relative_to(folder)
         # fold-1/best.pt and fold-2/best.pt are two saves. best-0.41.pt and best-0.39.pt, for which it went, are one.
         save = str(name) if reads.exists(Path(entry["path"])) else pattern(name)
-        is_first = first_attempts.setdefault(save, entry["attempt"]) == entry["attempt"]
-        groups.setdefault((folder, is_first), Copies(folder, entry["attempt"], is_first, set())).places.add(place)
+        is_last_resort = entry["event"] == PRESERVED
+        is_first = not is_last_resort and first_attempts.setdefault(save, entry["attempt"]) == entry["attempt"]
+        copies = Copies(folder, entry["attempt"], is_first, is_last_resort, set())
+        groups.setdefault((folder, pattern(name) if is_first else ""), copies).places.add(place)
 
-    later = [copies for copies in groups.values() if not copies.are_first]
-    return later + [copies for copies in reversed(groups.values()) if copies.are_first]
+    newest_first = list(reversed(groups.values()))
+    return [
+        *(copies for copies in groups.values() if not copies.are_first and not copies.is_last_resort),
+        *(copies for copies in newest_first if copies.are_first),
+        *(copies for copies in newest_first if copies.is_last_resort),
+    ]
+
+
+def choose(candidates: Sequence[Copies], shortage: int) -> list[Copies]:
+    """Return the leading ones that free `shortage` bytes, or else all that free any."""
+    chosen = []
+    for copies in candidates:
+        if shortage > 0 and (size := measure(copies)):
+            chosen.append(copies)
+            shortage -= size
+    return chosen
 
 
 def keep(path: Path, name: Path, folders: Sequence[Path]) -> Path:
@@ -120,7 +156,7 @@ def undo_detach(path: Path, place: Path) -> None:
 
 
 def measure(copies: Copies) -> int:
-    """Return their bytes. Another rank may be deleting them."""
+    """Return the bytes that their deletion frees. Another rank may be deleting them."""
     with suppress(OSError):
-        return sum(place.lstat().st_size for place in copies.places)
+        return sum(status.st_size for place in copies.places if (status := place.lstat()).st_nlink == 1)
     return 0

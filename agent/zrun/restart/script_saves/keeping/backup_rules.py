@@ -67,7 +67,9 @@ class BackupRules:
         if file.kind and self._resumption.has_resumed() and not self._resumption.has_passed_over(file):
             return
         fate = "was never loaded, and the script is deleting or replacing it" if file.kind else "is being replaced"
-        self._backups.keep(path, file, root, fate, in_place=in_place)
+        place = self._backups.keep(path, file, root, fate, in_place=in_place)
+        if place is not None and file.kind:
+            self._backups.record(path, place)
 
     def may_put_back(self) -> bool:
         """Whether a save that is deleted now needs `keep_for_restore`.

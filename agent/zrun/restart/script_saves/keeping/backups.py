@@ -2,8 +2,9 @@
 
 from pathlib import Path
 
-from zrun.formats.script_saves import kept_files
+from zrun.formats.script_saves import kept_files, replaced_saves
 from zrun.formats.script_saves.history import SavedFile
+from zrun.formats.script_saves.ledger import Ledger
 from zrun.restart.script_saves.keeping.removed_saves import NOT_PRESERVED
 from zrun.watch.rank.context import RankContext
 
@@ -11,9 +12,10 @@ from zrun.watch.rank.context import RankContext
 class Backups:
     """Keeps attempt 1's `out/last.pt` as `folder/attempt-1/out/last.pt`, or near the file itself if that fails."""
 
-    def __init__(self, rank: RankContext, folder: Path) -> None:
+    def __init__(self, rank: RankContext, ledger: Ledger, folder: Path) -> None:
         self.folder = folder
         self._rank = rank
+        self._ledger = ledger
         self._workdir = Path.cwd()
         self._original_paths: dict[Path, Path] = {}
         """For each renamed file, its first path, after which its backup is named.
@@ -27,6 +29,11 @@ class Backups:
 
     def place_of(self, path: Path, attempt: int) -> Path:
         return self.folder / kept_files.name_in(attempt, path, self._workdir)
+
+    def record(self, path: Path, place: Path) -> None:
+        """Let the copy at `place` make room for a write that needs it, unless the job must end rather than lose one."""
+        if not self._rank.settings.strict:
+            replaced_saves.record_preserved(self._ledger, self.folder, path, place)
 
     def keep(self, path: Path, file: SavedFile, root: Path, fate: str, *, in_place: bool) -> Path | None:
         """Keep the file at `path`, and return its place, or None after an error.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from zrun.core import env
 from zrun.core.storage import reads
-from zrun.formats.script_saves import history, kept_files
+from zrun.formats.script_saves import history, kept_files, replaced_saves
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.watch.process import file_stream
 
@@ -43,4 +43,5 @@ class ChildPreserver:
                 destinations = kept_files.places(store, backup_name, beside=path.parent)
                 # A hard link is enough against a deletion or a rename. A write in place needs a copy.
                 backup_methods = kept_files.means_against(in_place=in_place)
-                kept_files.keep(path, destinations, *backup_methods)
+                place = kept_files.keep(path, destinations, *backup_methods)
+                replaced_saves.record_preserved(self._ledger, store, path, place)

@@ -95,6 +95,7 @@ class LastHealthySave:
             for path in filter(reads.is_file, paths_to_preserve):
                 relative_path = path.relative_to(root.parent)
                 backup = kept_files.keep(path, [place / relative_path for place in places], *means)
+                self._backups.record(path, backup)
                 if path in choice.safe_files:
                     choice.safe_backups.append(backup)
                 if not choice.is_announced:

@@ -62,6 +62,8 @@ class OtherWeights:
             places = [
                 _keep_file(file, [folder / file.relative_to(root.parent) for folder in folders]) for file in files
             ]
+        for file, place in zip(files, places, strict=True):
+            self._tracker.backups.record(file, place)
         return Path(os.path.commonpath(places))
 
     def _list_files(self, save_id: SaveId) -> list[Path]:

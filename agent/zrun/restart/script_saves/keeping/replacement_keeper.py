@@ -6,9 +6,8 @@ Session, Trainer and Lightning to the saves that the script writes beside their 
 
 Each attempt has forgotten the scores of all before it, so any attempt's copy may be the best model. But a job may be
 preempted hundreds of times, on a disk that others share, or under a quota that no call shows. So only the first copy
-of each save and those of the last attempts always stay, and the others while they are small. A save that lacks room
-gets the space of all, that of the first copies last. If zrun cannot repeat that save, a job under Session, Trainer or
-Lightning gets no further copy, since each restart's copy would make the same save fail again.
+of each save and those of the last attempts always stay, and the others while they are small. They all go if the disk
+needs their room; see reserve.py.
 
 series.py finds these saves, and formats/script_saves/replaced_saves.py stores them. What a script replaces
 without having resumed is left to backup_rules.py.
@@ -17,9 +16,8 @@ without having resumed is left to backup_rules.py.
 import os
 import stat
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -28,15 +26,12 @@ from zrun.core.guard import Guard
 from zrun.core.host import file_system
 from zrun.core.host.procfs import list_files_open_for_writing
 from zrun.core.ipc.events import RankEventKind
-from zrun.core.storage import reads
-from zrun.core.strings.formatting import format_list
 from zrun.formats.script_saves import file_types, history, kept_files, replaced_saves
 from zrun.formats.script_saves.ledger import Entry
-from zrun.formats.script_saves.replaced_saves import Copies
 from zrun.formats.script_saves.saves import TENSOR_FORMATS, pattern
 from zrun.formats.script_saves.ultralytics_calls import replay_calls
-from zrun.restart.script_saves import room
 from zrun.restart.script_saves.keeping import session_saves
+from zrun.restart.script_saves.keeping.copies import copies_of
 from zrun.restart.script_saves.keeping.series import OtherSaves, find_rotating, may_hold_training
 from zrun.restart.script_saves.keeping.tracker_parts import TrackerParts
 from zrun.watch.process import file_stream
@@ -93,7 +88,6 @@ class ReplacementKeeper:
         self._has_given_up = any(entry["event"] == replaced_saves.GIVEN_UP for entry in tracker.entries)
         self._reported: dict[str, set[Path]] = {SAVE_KEPT: set(), SAVE_NOT_KEPT: set()}
 
-        self._rank.part(room.HolderSources).sources.append(self._list_holders)
         with self._guard, tracker.paused():
             for path, place in self._places.items():  # a kill may have come in the middle of a save
                 replaced_saves.undo_detach(path, place)
@@ -270,7 +264,7 @@ class ReplacementKeeper:
                 f"attempt {self._rank.attempt} has replaced {shown}, from which it had not resumed. "
                 f"The earlier version is in {folder / self._name_of(shown)}"
             )
-            self._report(SAVE_KEPT, what, folder)
+            self._report(SAVE_KEPT, what, folder / self._name_of(shown))
 
     # The store
 
@@ -326,64 +320,7 @@ class ReplacementKeeper:
         for copies in older:
             if total > _MAX_OLDER_BYTES or 0 <= file_system.free_bytes(copies.folder) * _MAX_OLDER_SHARE < total:
                 total -= replaced_saves.measure(copies)
-                self._delete(copies, all_copies, reason)
-
-    def _list_holders(self) -> list[room.SpaceHolder]:
-        """Include what other ranks have kept, or have just deleted, after which a second write may succeed."""
-        with self._tracker.paused():
-            stores = dict.fromkeys(folder.parent for folder in replaced_saves.find_folders(self._read_entries()))
-        return [
-            room.SpaceHolder(
-                store, partial(self._free, store), partial(self._free_part, store), partial(self._measure, store)
-            )
-            for store in stores
-        ]
-
-    def _measure(self, store: Path) -> int:
-        with self._tracker.paused():
-            all_copies = replaced_saves.list_copies(self._read_entries())
-        return sum(replaced_saves.measure(copies) for copies in all_copies if copies.folder.parent == store)
-
-    def _read_entries(self) -> list[Entry]:
-        with suppress(OSError):
-            return [*self._tracker.ledger.read(), *self._kept_entries]
-        return self._kept_entries
-
-    def _free(self, store: Path) -> None:
-        if not self._free_part(store):
-            return
-        while self._free_part(store):
-            pass
-        if self._is_resumed_for_script:
-            with self._tracker.paused():
-                self._tracker.ledger.append(replaced_saves.GIVEN_UP)
-
-    def _free_part(self, store: Path) -> bool:
-        """Delete the store's copies that are next in turn, and return whether there were any."""
-        reason = f"to make room for a save after step {training_of(self._rank).step}"
-        with self._tracker.paused():
-            all_copies = replaced_saves.list_copies(self._read_entries())
-            in_store = [copies for copies in all_copies if copies.folder.parent == store]
-            return any(self._delete(copies, all_copies, reason) for copies in in_store)
-
-    def _delete(self, copies: Copies, all_copies: Sequence[Copies], reason: str) -> bool:
-        """Return whether they are gone now."""
-        folder = copies.folder
-        rest = [place for other in all_copies if other.folder == folder and other != copies for place in other.places]
-        if any(map(reads.exists, rest)):
-            names = sorted(str(place.relative_to(folder)) for place in copies.places)
-            what = f"the copies of {format_list(names, _MAX_REPORTED)}"
-            for place in copies.places:
-                with suppress(OSError):  # the result is checked below
-                    place.unlink()
-        else:
-            what = "the earlier saves"
-            kept_files.delete(folder)
-
-        is_deleted = not any(map(reads.exists, copies.places))
-        if is_deleted:
-            self._report(SAVE_NOT_KEPT, f"{what} in {folder} were deleted {reason}", folder)
-        return is_deleted
+                copies_of(self._rank).delete(copies, all_copies, reason)
 
     # Telling the user
 
@@ -394,8 +331,8 @@ class ReplacementKeeper:
         reported.add(path)
         return True
 
-    def _report(self, code: str, what: str, folder: Path | None = None) -> None:
+    def _report(self, code: str, what: str, place: Path | None = None) -> None:
         """Tell the verdict, and of a loss also the console. It is no risk to the resume, so it ends no strict job."""
-        self._rank.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=str(folder or ""))
+        self._rank.note(RankEventKind.RESUME_RISK, code=code, what=what, hint=str(place or ""))
         if code == SAVE_NOT_KEPT:
             self._rank.report_change(what)
