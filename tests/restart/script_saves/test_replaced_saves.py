@@ -564,6 +564,26 @@ def test_a_copy_outlasts_the_write_for_which_there_is_just_room_but_not_the_next
     assert not KEPT.exists()
 
 
+def test_a_large_cache_of_the_set_up_costs_no_copy(begin, start, monkeypatch):
+    first = start(1)
+    Path("out").mkdir()
+    torch.save({"tokens": torch.ones(1 << 16)}, "cache.pt")
+    first.train(2).save(BEST).save(LAST).train()
+    best = best_files()
+    SmallDisk(monkeypatch, 2.5)
+    begin(2).save(BEST).save(LAST).train()
+    assert read(KEPT) == best
+
+
+def test_a_larger_save_of_this_attempt_counts(begin, monkeypatch):
+    run_first(begin)
+    SmallDisk(monkeypatch, 20)
+    second = begin(2).save(BEST)
+    torch.save({"average": torch.ones(3 * BEST.stat().st_size)}, "out/average.pt")
+    second.train()
+    assert not KEPT.exists()
+
+
 def test_each_rank_that_saves_counts(begin, monkeypatch):
     run_first(begin)
     begin(1, rank=1, world_size=2).save("out/shard.pt").train()

@@ -79,6 +79,8 @@ class Reserve:
         if event.operation is Operation.WRITE:
             is_opened_save = bool(event.flags) and (event.kind is Kind.STATE or file_types.is_temporary(event.path))
             self._check(event.path, is_opened_save=is_opened_save)
+        if event.operation in {Operation.WRITE, Operation.MOVE} and training_of(self._rank).step:
+            self._unmeasured[event.target or event.path] = self._rank.rank  # the next check finds its new size
 
     def step_counted(self, _step: int) -> None:
         """Leave room for the writes that zrun does not see, such as those to an open log."""
