@@ -156,8 +156,9 @@ class Catalog:
         entry = self.entries[path]
         step = entry.get("step") or self.format.to_candidate(path).step
         # A resume from a *lossy* checkpoint loses trained state. It lacks changed tensors or objects ("unsaved",
-        # "omitted"), or a signal handler may have written it in the middle of a step ("after_stop").
-        lossy = any(map(entry.get, ("unsaved", "omitted", "after_stop")))
+        # "omitted"), a signal handler may have written it in the middle of a step ("after_stop"), or its last steps
+        # had a far higher loss after a restart ("suspect").
+        lossy = any(map(entry.get, ("unsaved", "omitted", "after_stop", "suspect")))
         return Candidate(path, step, Origin.JOB, entry["attempt"], lossy=lossy)
 
     def _inspect(self, candidate: Candidate) -> Candidate:

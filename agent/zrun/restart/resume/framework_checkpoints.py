@@ -311,6 +311,8 @@ class FrameworkCheckpoints:
             "unsaved": [*omissions.get("buffers", ()), *omissions.get("parameters", ())][:5],
         }
 
+        if self._verifier.high_losses.may_end_restart:
+            fields["suspect"] = True
         if step is not None:
             fields["step"] = step
         if self.optimizer_settings.record is not None:

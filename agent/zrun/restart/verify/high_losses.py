@@ -27,6 +27,7 @@ from zrun.restart.verify.step_recorder import StepRecorder
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.steps.optimizers import is_capturing
+from zrun.watch.steps.training import training_of
 
 _WINDOW: Final = 50
 """The losses of this many steps on each side of a save are those around it."""
@@ -86,6 +87,13 @@ class HighLosses:
     @property
     def is_undecided(self) -> bool:
         return bool(self._earlier)
+
+    @property
+    def may_end_restart(self) -> bool:
+        """Whether the steps since the resume may yet be found spoiled. One ordinary loss clears them all."""
+        if not self._earlier or self._guard.disabled or not self._rank.is_fatal(LOSS_JUMPED):
+            return False
+        return self._is_around(training_of(self._rank).step)  # the losses may never come
 
     # The record
 

@@ -149,6 +149,7 @@ class CheckpointManager:
         if settings.rollback_step is not None and not self._training.has_restored:
             self._checkpointer.roll_back(settings.rollback_step)
         self._consensus = self._checkpointer.consensus
+        self.from_rank_zero = self._consensus.broadcast_from_rank_zero
         self.unshared = self._checkpointer.unshared
         """Whether the nodes do not all see the same checkpoint directory."""
 
@@ -557,6 +558,8 @@ class NoCheckpoints:
         return NoMemoryTier()
 
     def due(self, *_: object) -> bool | None: ...
+
+    def from_rank_zero(self, _value: object) -> None: ...
 
     def agree_to_save(self, **_: bool) -> bool:
         return True

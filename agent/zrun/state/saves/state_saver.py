@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from zrun.core import env
 from zrun.core.batches.data_cursor import DataCursor
+from zrun.core.diagnosis.risks import LOSS_JUMPED
 from zrun.core.errors import CheckpointError
 from zrun.core.ipc.events import RankEventKind
 from zrun.core.ipc.heartbeat import StopKind
@@ -97,6 +98,11 @@ class StateSaver(Saver):
         self._stop_by: float | None = None
         """The Unix time at which a pending stop gives up that wait, because half of its time is gone."""
 
+        # A restart that is ended for a far higher loss must leave the state that it has loaded as the newest one.
+        self._may_be_ended = False
+        self._suspect_step: int | None = None
+        """The latest step that may have trained on changed data. Only a stop or the end of the training saves it."""
+
     # Before the first step
 
     def open(self, train_state: TrainState, rank: int, world_size: int, settings: RankSettings | None = None) -> None:
@@ -172,6 +178,7 @@ class StateSaver(Saver):
     def start_snapshots(self, restored: Progress | None) -> None:
         """Open the memory tier. A step from disk gets no snapshot, which would delay training and protect no work."""
         self._memory = self.checkpoints.create_memory_tier(self._position.step)
+        self._may_be_ended = self._position.step > 0 and self._context.is_fatal(LOSS_JUMPED)
         if restored is not None and not self._from_disk:
             self._update_memory_tier()
 
@@ -193,12 +200,24 @@ class StateSaver(Saver):
                 "Accumulate within one step of run.steps(), or call zero_grad() if these gradients are not needed.",
             )
 
-        if not last and self._memory.needs_step(self._position.step):
+        if self._may_be_ended and not last:
+            self._agree_on_losses()
+        if not last and not self._is_suspect and self._memory.needs_step(self._position.step):
             self._update_memory_tier()
         if self.after_snapshot is not None:
             self.after_snapshot()
         if not last:
             self.save_for_retry()
+
+    def _agree_on_losses(self) -> None:
+        """Learn whether this step is suspect. Collective, because only rank 0 judges the losses."""
+        may_end_restart = verifier_of(self._context).high_losses.may_end_restart
+        self._may_be_ended = bool(self.checkpoints.from_rank_zero(may_end_restart))
+        self._suspect_step = self._position.step if self._may_be_ended else None
+
+    @property
+    def _is_suspect(self) -> bool:
+        return self._suspect_step == self._position.step
 
     def _update_memory_tier(self) -> None:
         """Tell the memory tier that the step is done, so that it takes a snapshot if one is due."""
@@ -218,7 +237,7 @@ class StateSaver(Saver):
             return SaveStatus.SAVED
         if not self.save_due:
             return SaveStatus.NOT_SAVED
-        if not self._gradients_allow_save():
+        if (self._is_suspect and not stopping) or not self._gradients_allow_save():
             return SaveStatus.POSTPONED
 
         self.save_due = False
@@ -295,8 +314,9 @@ class StateSaver(Saver):
     # Saves outside the schedule
 
     def snapshot_now(self, *, last: bool) -> None:
-        """Take a snapshot even if none was due, unless its memory is not ready yet."""
-        self._memory.snapshot_now(self.read_progress(), accumulating=self.accumulating, last=last)
+        """Take a snapshot even if none was due, unless its memory is not ready yet or the step is suspect."""
+        if not self._is_suspect:
+            self._memory.snapshot_now(self.read_progress(), accumulating=self.accumulating, last=last)
 
     def save_for_retry(self) -> None:
         """Save and wait, if an earlier attempt raised an exception after this step. Collective.
@@ -304,7 +324,7 @@ class StateSaver(Saver):
         Say that step 51 has raised. The next attempt then has `save_at` 50. If the exception recurs, as is likely, the
         job fails with all but step 51 saved.
         """
-        if self._position.step != self._context.settings.save_at:
+        if self._position.step != self._context.settings.save_at or self._is_suspect:
             return
         if script_owns_exit(self._context):
             return  # zrun has passed a stop's signal to the script's own handler, and saves nothing after that
