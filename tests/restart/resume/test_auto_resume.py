@@ -14,9 +14,11 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.run_dir import RunFolder
 from zrun.restart.resume import call_matching, settings, source
 from zrun.restart.resume.call_matching import Call
+from zrun.restart.resume.chooser import Candidate, Origin
 from zrun.restart.resume.framework_checkpoints import FrameworkCheckpoints
 from zrun.restart.resume.source import choose_source
 from zrun.restart.verify import results
+from zrun.restart.verify.high_losses import HighLosses
 
 __all__ = ["attempt", "install", "restart"]
 
@@ -40,6 +42,18 @@ def test_the_newest_complete_checkpoint_is_chosen(restart, change):
     for number in (2, 3):
         restart(number)
         assert train(**change) == "10"
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_the_loaded_state_goes_before_a_checkpoint_of_steps_with_a_far_higher_loss(restart, monkeypatch, is_suspect):
+    monkeypatch.setattr(HighLosses, "may_end_restart", is_suspect)
+    auto = FrameworkCheckpoints(lambda: Call("out", "train.py:9", "m None"), FILES, leader=True)
+    with auto.saving(lambda: "10", step=10):
+        Path("10").write_text("state")
+    restart(2)
+    auto = FrameworkCheckpoints(lambda: Call("out", "train.py:9", "m None"), FILES, leader=True)
+    checkpoint, _ = auto.propose(Candidate(Path("state"), 9, Origin.STATE, attempt=1))
+    assert (checkpoint is None) == is_suspect
 
 
 def fail_to_load(error):
