@@ -5,9 +5,10 @@ import json
 import shutil
 import sys
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from textwrap import indent
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -47,7 +48,20 @@ ENGINE = """
 class Engine(nn.Sequential): pass
 Engine.__module__ = 'json'
 ema = Engine(nn.Linear(4, 4), nn.Linear(4, 1))
+unreadable = {weight.data_ptr() for weight in ema.parameters()}
 """
+SLEEPING = """
+import ctypes, mmap
+memory = mmap.mmap(-1, 4096)
+ema = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
+for index, weight in enumerate(ema.parameters()):
+    weight.data = torch.frombuffer(memory, dtype=weight.dtype, count=weight.numel(), offset=64 * index).view_as(weight)
+unreadable = {weight.data_ptr() for weight in ema.parameters()}
+def protect(access):
+    assert ctypes.CDLL(None).mprotect(ctypes.c_void_p(min(unreadable)), 4096, access) == 0
+protect(0)
+"""
+AWAKE = "protect(mmap.PROT_READ | mmap.PROT_WRITE)\n{}\nprotect(0)"
 SOUND = {
     "frozen teacher": (COPY, "ema(torch.ones(4))"),
     "copy for an evaluation": (COPY, "if step % 3 == 0: ema.load_state_dict(model.state_dict())"),
@@ -89,18 +103,22 @@ SOUND |= {
         "global ema\nema = [total + 1 for total in ema]\nif step % 4 == 0: ema = [*model.state_dict().values()]",
     ),
     "copy with a cast": (COPY, f"{PAIRS} slow.data.copy_((fast + step).to(slow.device, slow.dtype))"),
-    "engine's parameters": (f"{ENGINE}ema = dict(ema.named_parameters())", f"{EACH} ema[name].data.add_(fast)"),
-    "engine's state": (f"{ENGINE}ema = ema.state_dict()", f"{EACH} ema[name].data += fast"),
+    "engine's parameters": (
+        f"{SLEEPING}ema = dict(ema.named_parameters())",
+        AWAKE.format(f"{EACH} ema[name].data.add_(fast)"),
+    ),
+    "engine's state": (f"{SLEEPING}ema = ema.state_dict()", AWAKE.format(f"{EACH} ema[name].data += fast")),
+    "engine of torch's layers": (SLEEPING, AWAKE.format(f"{PAIRS} slow.data.add_(fast)")),
     "engine updated through data": (ENGINE, f"{PAIRS} slow.data.mul_(0.9)"),
 }
 LOAD = "ema.load_state_dict(model.state_dict())"
-READ_AND_SOUND = {
+SOUND |= {
     "pruned copy": (COPY, f"{LOAD}\nfor weight in ema.parameters(): weight.data.mul_(weight > step / 100)"),
     "helper that begins again": (HELPER, "ema.update() if step % 4 else ema.register()"),
     "pull towards a frozen copy": (COPY, f"{PAIRS} fast.data.lerp_(slow, 0.1)"),
     "moved": (TENSORS, "global ema\nema = [weight.to('cpu', copy=True) for weight in ema]"),
 }
-READ_AND_LOST = {
+UNCOUNTED = {
     "helper": (HELPER, "ema.update()"),
     "data": (COPY, f"{PAIRS} slow.data.mul_(0.9).add_(fast.data, alpha=0.1 * step)"),
     "data assigned": (COPY, f"{PAIRS} slow.data = 0.9 * slow.data + step * fast.data"),
@@ -122,11 +140,86 @@ LOST = {
     "list": (TENSORS, "for slow, fast in zip(ema, model.parameters()): slow.mul_(0.9).add_(fast, alpha=0.1)"),
     "late": ("ema = None", f"if step == 3: globals()['ema'] = copy.deepcopy(model)\nif ema:\n    {FOLLOW}"),
 }
+OTHER_FILE = """
+import torch
+
+def tensors(held):
+    if isinstance(held, torch.nn.Module):
+        return [*held.parameters()]
+    return [*held.values()] if isinstance(held, dict) else held
+
+def train(model):
+    for weight in model.parameters():
+        weight.add_(0.02 * torch.randn_like(weight))
+
+def blend(ema, model, share=0.1):
+    for slow, fast in zip(tensors(ema), tensors(model)):
+        slow.data.mul_(1 - share).add_(fast.data, alpha=share)
+
+def overwrite(ema, model):
+    for slow, fast in zip(tensors(ema), tensors(model)):
+        slow.data.copy_(fast)
+
+def replace_data(ema, model):
+    for slow, fast in zip(tensors(ema), tensors(model)):
+        slow.data = slow.data.lerp(fast, 0.1)
+
+def replace_items(ema, model, share=0.1):
+    for name, fast in model.named_parameters():
+        ema[name] = (1 - share) * ema[name] + share * fast
+
+def store_gradients(held, model):
+    for name, weight in model.named_parameters():
+        held[name] = -torch.rand(()) * weight
+"""
+SAVED = "Callback.__init__ = lambda self: setattr(self, 'average', copy.deepcopy(model))"
+IMPORTED_AND_SOUND = {
+    "frozen reference": (COPY, "ema(torch.ones(4))"),
+    "frozen tensors": (NAMED, "pass"),
+    "teacher that is cast": (COPY, "if step == 3: ema.bfloat16()"),
+    "copy": (COPY, "if step % 3 == 0: helpers.overwrite(ema, model)"),
+    "copy in 16 bits": (f"{COPY}.bfloat16()", "if step % 3 == 0: helpers.overwrite(ema, model)"),
+    "copy in a list": (TENSORS, "if step % 3 == 0: helpers.overwrite(ema, model)"),
+    "new copies": (NAMED, "if step % 3 == 0: helpers.replace_items(ema, model, share=1)"),
+    "copy of a saved average": (
+        f"{COPY}\n{SAVED}",
+        "helpers.blend(self.average, model)\nif step % 3 == 0: helpers.overwrite(ema, self.average)",
+    ),
+    "gradients": (NAMED, "helpers.store_gradients(ema, model)"),
+    "engine that stays awake": (
+        f"{SLEEPING}ema = ema.state_dict()\nprotect(3)\nunreadable = ()",
+        "helpers.overwrite(ema, model)",
+    ),
+}
+IMPORTED_AND_LOST = {
+    "module": (COPY, "helpers.blend(ema, model)"),
+    "module with new data": (COPY, "helpers.replace_data(ema, model)"),
+    "part of the model": ("ema = copy.deepcopy(model[0])", "helpers.blend(ema, model[0])"),
+    "list": (TENSORS, "helpers.blend(ema, model)"),
+    "list of parameters": ("ema = copy.deepcopy([*model.parameters()])", "helpers.blend(ema, model)"),
+    "dict": (NAMED, "helpers.blend(ema, model)"),
+    "dict with new items": (NAMED, "helpers.replace_items(ema, model)"),
+    "copied from the restored weights": (
+        f"if done: helpers.train(model.requires_grad_(False))\nmodel.requires_grad_()\n{COPY}",
+        "helpers.blend(ema, model)",
+    ),
+}
 
 
-class NoOperations(TorchDispatchMode):
-    def __torch_dispatch__(self, function, *_args, **_kwargs):
-        raise AssertionError(f"the audit has called {function}")
+def imported(form):
+    """The model trains, and the functions come from another file."""
+    return f"import helpers\n{form[0]}", f"helpers.train(model)\n{form[1]}"
+
+
+class NoReads(TorchDispatchMode):
+    def __init__(self, addresses):
+        super().__init__()
+        self.addresses = addresses
+
+    def __torch_dispatch__(self, function, _types, args=(), kwargs=None):
+        used = {value.data_ptr() for value in args if isinstance(value, torch.Tensor)}
+        assert used.isdisjoint(self.addresses), f"the audit has called {function}"
+        return function(*args, **kwargs or {})
 
 
 @pytest.fixture
@@ -134,17 +227,20 @@ def attempt(tmp_path, monkeypatch):
     """Run the script up to step 14, after `done` steps. Any attempt after the first is an automatic restart."""
     monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
     (node := tmp_path / "node-0").mkdir()
+    helpers = ModuleType("helpers")
+    (tmp_path / "helpers.py").write_text(OTHER_FILE)
+    exec(compile(OTHER_FILE, tmp_path / "helpers.py", "exec"), vars(helpers))
+    monkeypatch.setitem(sys.modules, helpers.__name__, helpers)
 
-    def attempt(number, form, done=0, held="None", training="first", may_read=False, **settings):
+    def attempt(number, form, done=0, held="None", training="first", **settings):
         settings = settings_of(number, **{"requested_attempt": 1} | settings)
         rank = context.RankContext(0, 1, number, settings, event_writer=Mock())
         monkeypatch.setattr(context, "_here", [rank])
         ledger = Ledger(node, number, 0)
         tracker = SimpleNamespace(rank=rank, ledger=ledger, entries=ledger.read(), paused=nullcontext)
 
-        reading = nullcontext if may_read else NoOperations
-
         def train(model, callback, attribute):
+            reading = partial(NoReads, vars(module).get("unreadable", ()))
             callback.attribute = attribute
             audit = FrameworkVariables(tracker, training, TrainState(model), lambda: {"callback": callback}, done)
             with reading():
@@ -181,16 +277,22 @@ def test_a_restart_that_loses_nothing_goes_on(attempt, kind):
     assert bool(stop_reason(first)) == (kind in {"restored by the script", "changed only after the save"})
 
 
-@pytest.mark.parametrize("kind", READ_AND_SOUND)
-def test_an_update_that_only_the_source_suggests_goes_on(attempt, kind):
-    assert not stop_reason(attempt(1, READ_AND_SOUND[kind], may_read=True))
-    assert not attempt(2, READ_AND_SOUND[kind], done=10, may_read=True).count_risks()
+@pytest.mark.parametrize("kind", IMPORTED_AND_SOUND)
+def test_values_that_show_no_average_go_on(attempt, kind):
+    assert not stop_reason(attempt(1, imported(IMPORTED_AND_SOUND[kind])))
+    assert not attempt(2, imported(IMPORTED_AND_SOUND[kind]), done=10).count_risks()
+
+
+def test_an_average_that_the_script_restores_through_data_goes_on(attempt):
+    form = imported((f"{COPY}\nif done: ema[1].weight.data.mul_(0.9)", "helpers.blend(ema, model)"))
+    attempt(1, form)
+    assert not attempt(2, form, done=10).count_risks()
 
 
 def test_an_average_of_new_tensors_that_the_script_restores_goes_on(attempt):
-    form = (f"{NAMED}\nif done: ema = {{name: 2 * ema[name] for name in ema}}", READ_AND_LOST["new items"][1])
-    attempt(1, form, may_read=True)
-    assert not attempt(2, form, done=10, may_read=True).count_risks()
+    form = (f"{NAMED}\nif done: ema = {{name: 2 * ema[name] for name in ema}}", UNCOUNTED["new items"][1])
+    attempt(1, form)
+    assert not attempt(2, form, done=10).count_risks()
 
 
 def test_a_script_that_has_restored_it_gets_no_further_forecast(attempt):
@@ -243,11 +345,25 @@ def test_a_stored_record_ends_the_restart(attempt, tmp_path):
         attempt(2, ("ema = None", "pass"), done=10, training=training)
 
 
-@pytest.mark.parametrize("kind", READ_AND_LOST)
+@pytest.mark.parametrize("kind", UNCOUNTED)
 def test_an_update_that_no_version_counts_ends_the_restart(attempt, kind):
-    assert "--set checkpoint.transient=ema" in stop_reason(attempt(1, READ_AND_LOST[kind], may_read=True))
+    assert "--set checkpoint.transient=ema" in stop_reason(attempt(1, UNCOUNTED[kind]))
     with pytest.raises(ResumeRiskError, match=r"from step 10 would lose ema(\.shadow)?, which"):
-        attempt(2, READ_AND_LOST[kind], done=10, may_read=True)
+        attempt(2, UNCOUNTED[kind], done=10)
+
+
+@pytest.mark.parametrize("kind", IMPORTED_AND_LOST)
+def test_such_an_update_in_another_file_ends_the_restart(attempt, kind):
+    assert "--set checkpoint.transient=ema" in stop_reason(attempt(1, imported(IMPORTED_AND_LOST[kind])))
+    with pytest.raises(ResumeRiskError, match="from step 10 would lose ema, which"):
+        attempt(2, imported(IMPORTED_AND_LOST[kind]), done=10)
+
+
+def test_another_random_start_is_no_restore(attempt):
+    form = (f"torch.manual_seed(done)\n{COPY}\nema[1].weight.data.normal_()", FOLLOW)
+    attempt(1, form)
+    with pytest.raises(ResumeRiskError, match="would lose ema"):
+        attempt(2, form, done=10)
 
 
 @pytest.mark.parametrize("kind", LOST)

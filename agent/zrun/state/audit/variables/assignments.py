@@ -54,8 +54,6 @@ class Assignment(NamedTuple):
     """It is under a condition such as `if accuracy > best` or `if center is None`."""
     is_in_place: bool
     """It writes into the value, as `center.lerp_(mean, 0.1)` does, and the name keeps its object."""
-    is_through_data: bool
-    """It does so through `.data`, which torch does not count as a write."""
 
     def always_precedes(self, other: "Assignment") -> bool:
         is_same_function = (self.file, self.function) == (other.file, other.function)
@@ -225,7 +223,7 @@ class FileAssignments(ast.NodeVisitor):
             self._add(target, Form.UPDATE)
 
     def _add_write(self, target: ast.expr, form: Form) -> None:
-        self._add(_written_tensor(target), form, is_in_place=True, is_through_data=_is_through_data(target))
+        self._add(_written_tensor(target), form, is_in_place=True)
 
     def _describe(self, target: ast.expr, form: Form) -> Assignment:
         return Assignment(
@@ -239,11 +237,10 @@ class FileAssignments(ast.NodeVisitor):
             branch_end=self._branch_end,
             tests_old_value=_last_name(target) in self._tested,
             is_in_place=False,
-            is_through_data=False,
         )
 
-    def _add(self, target: ast.expr, form: Form, *, is_in_place: bool = False, is_through_data: bool = False) -> None:
-        assignment = self._describe(target, form)._replace(is_in_place=is_in_place, is_through_data=is_through_data)
+    def _add(self, target: ast.expr, form: Form, *, is_in_place: bool = False) -> None:
+        assignment = self._describe(target, form)._replace(is_in_place=is_in_place)
         match target:
             case ast.Tuple(elts=targets) | ast.List(elts=targets):
                 for inner in targets:

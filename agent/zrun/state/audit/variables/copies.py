@@ -6,6 +6,7 @@ finds it. So each step samples one weight, for as long as the loop has an unsave
 
 import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 import torch
@@ -46,7 +47,8 @@ def read_values(part: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
 class RecentWeights:
     """The values that one trained weight, and its counterparts in other saved objects, had in the latest steps."""
 
-    def __init__(self) -> None:
+    def __init__(self, can_read: Callable[[torch.Tensor], bool] = can_sample) -> None:
+        self._can_read = can_read
         self._sources: list[weakref.ref[torch.Tensor]] = []
         self._layout: tuple[torch.Size, torch.device] | None = None
         self._positions: torch.Tensor | None = None
@@ -74,9 +76,12 @@ class RecentWeights:
                 self._samples.append(values)
 
     def _take(self, part: torch.Tensor) -> torch.Tensor | None:
-        if self._layout is None or self._positions is None or not can_sample(part) or part.shape != self._layout[0]:
+        if self._positions is None or not self.can_compare(part):
             return None
         return read_values(part, self._positions)
+
+    def can_compare(self, part: torch.Tensor) -> bool:
+        return self._layout is not None and self._can_read(part) and part.shape == self._layout[0]
 
     def is_spare(self, candidates: list[torch.Tensor], *, is_module: bool) -> torch.Tensor | bool:
         """Return whether one of these tensors is a copy of a recent sample. The answer may be on a device.

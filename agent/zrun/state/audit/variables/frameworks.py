@@ -1,13 +1,14 @@
 """Ends a restart under Trainer or Lightning that lacks a changing module or average in one of the script's variables.
 
-zrun saves the attributes of the trainer and its callbacks, but no variable. The script has not asked for an audit, and
-may hold an inference engine, whose tensors kill the rank if they are read while it sleeps. So hardly any is read here:
+zrun saves the attributes of the trainer and its callbacks, but no variable. The script may hold an inference engine,
+whose tensors kill the rank if they are read while it sleeps. So a tensor is read only if mapped_memory.py allows it.
 
-- A module has changed if its *version* has: the sum of its tensors' counts of writes in place. These miss an update
-  through `.data`, and one that makes new tensors. Only if the source shows such an update, a checksum is added.
-  Tensors in a list or a dict may be an engine's, so they get one only if the script recomputes them.
-- It is a plain copy, as for an evaluation, if the source only overwrites it.
-- The script has restored it by itself if a resume begins with another version than the training did.
+- A module has changed if its *version* has: the sum of its tensors' counts of writes in place.
+- Those miss an update through `.data`, and one that makes new tensors. So it has also changed if the checksum of some
+  values has, unless these are now a copy of the recent weights.
+- It is a plain copy too, as for an evaluation, if the source only overwrites it.
+- The script has restored it by itself if a resume begins with another version than the training did. Where no version
+  has shown the change, another checksum counts too, unless the values are a copy of the restored weights.
 
 Rank 0 keeps its findings in the ledger, because a resume may be from zrun's state or from the framework's checkpoint.
 """
@@ -15,7 +16,8 @@ Rank 0 keeps its findings in the ledger, because a resume may be from zrun's sta
 import math
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 from torch import Tensor, nn
 
@@ -26,9 +28,10 @@ from zrun.restart.verify.results import FoundRisk, Risk, describe_resume_command
 from zrun.state.audit.exemptions import Exemptions
 from zrun.state.audit.variables.assignments import FROM_OLD_VALUE, Assignment, source_of
 from zrun.state.audit.variables.carried import Uses
-from zrun.state.audit.variables.copies import steps_until_scan
+from zrun.state.audit.variables.copies import RecentWeights, steps_until_scan
+from zrun.state.audit.variables.mapped_memory import MappedMemory
 from zrun.state.audit.variables.scopes import Scopes
-from zrun.state.audit.variables.tensors import find_unsaved_models
+from zrun.state.audit.variables.tensors import UnsavedModel, find_unsaved_models
 from zrun.state.audit.variables.walk import VariableWalk, key_of
 from zrun.state.components.train_state import TrainState
 from zrun.state.data.walker import Found
@@ -36,8 +39,21 @@ from zrun.watch.objects.digests import version_of
 from zrun.watch.steps.training import training_of
 
 _EVENT: Final = "unsaved-modules"
-"""Has the `training`, each module's `initial` version, and the step by which each has `changed`, all by key."""
+"""Has the `training`, and by key the `initial` versions, the `checksums`, and the step by which each has `changed`."""
 _MAX_NAMED: Final = 4
+
+
+class _Scanned(NamedTuple):
+    """What a scan keeps of a model, without keeping it alive."""
+
+    first_tensor: weakref.ref[Tensor]
+    version: int
+    layout: list[object]
+    checksum: int
+
+    @classmethod
+    def of(cls, model: UnsavedModel) -> "_Scanned":
+        return cls(weakref.ref(model.tensors[0]), sum(map(version_of, model.tensors)), model.layout, model.checksum)
 
 
 class FrameworkVariables:
@@ -65,8 +81,11 @@ class FrameworkVariables:
         self._has_earlier_record = bool(earlier)
         self._initial: dict[str, int] = dict(earlier[-1]["initial"]) if earlier and done else {}
         self._changed: dict[str, int] = dict(earlier[-1]["changed"]) if earlier and done else {}
-        self._latest: dict[str, tuple[weakref.ref[Tensor], int]] = {}
-        """By key, the first tensor and the version in the latest scan."""
+        self._checksums: dict[str, int] = dict(earlier[-1].get("checksums", {})) if earlier and done else {}
+        """The initial checksums, except of what has changed its version."""
+        self._latest: dict[str, _Scanned] = {}
+        self._memory = MappedMemory()
+        self._recent_weights = RecentWeights(self._memory.can_read)
         self._restored: set[str] = set()
         self._has_loader: set[str] = set()
         """What a `load_state_dict` method writes, such as a callback's, which a resume calls. It gets no forecast."""
@@ -76,56 +95,78 @@ class FrameworkVariables:
         if self._has_begun or (self._first_step and not self._has_earlier_record):  # its initial versions are unknown
             return
         self._has_begun = True
-        self._scan(self._first_step)
-        versions = {key: version for key, (_, version) in self._latest.items()}
+        models = self._scan(self._first_step)
         if not self._first_step:
-            self._initial = versions
-            if versions or self._has_earlier_record:
+            self._initial = {key: scanned.version for key, scanned in self._latest.items()}
+            self._checksums = {key: model.checksum for key, model in models.items() if model.layout}
+            if models or self._has_earlier_record:
                 self._record()
             return
 
-        self._restored = {key for key, version in versions.items() if version != self._initial.get(key)}
+        self._restored = {key for key, model in models.items() if self._is_restored(key, model)}
         names = self._name_lost(self._first_step, self._restored)
         if names:
             self._report_loss(names)
         self._announce()
+
+    def _is_restored(self, key: str, model: UnsavedModel) -> bool:
+        if self._latest[key].version != self._initial.get(key):
+            return True
+        has_other_values = bool(model.layout) and model.checksum != self._checksums.get(key, model.checksum)
+        return has_other_values and not self._is_copy(model)
 
     def step_done(self, step: int, *, is_saved: bool) -> None:
         """`is_saved` says that the framework has written a checkpoint of this step."""
         if self._has_begun and (is_saved or step >= self._next_scan):
             self._next_scan = step + steps_until_scan(step - self._first_step)
             self._scan(step)
+        else:
+            with suppress(RuntimeError):  # a sticky device error
+                self._recent_weights.sample()
 
-    def _scan(self, step: int) -> None:
+    def _scan(self, step: int) -> dict[str, UnsavedModel]:
+        """Note what has changed since the previous scan, and return by key all that this one has found."""
         owners = {name: owner for name, owner in self._find_owners().items() if not isinstance(owner, nn.Module)}
         walk = VariableWalk(self._scopes.read(), self._scopes.is_own, self._state, owners)
-        changed = dict(self._changed)
+        models = {key_of(model.entry): model for model in find_unsaved_models(walk, self._memory, self._recent_weights)}
+        changed_before = dict(self._changed)
         previous = self._latest
-        self._latest = {}
-        for entry, tensors, read_checksum in find_unsaved_models(walk):
-            key = key_of(entry)
-            version = sum(map(version_of, tensors))
-            is_recomputed = _is_recomputed(walk, entry)
-            if isinstance(entry.value, nn.Module):
-                needs_checksum = _is_updated_through_data(walk, entry)
-            else:
-                needs_checksum = is_recomputed and not isinstance(tensors[0], nn.Parameter)
-            if needs_checksum:
-                version += read_checksum()
-            self._latest[key] = (weakref.ref(tensors[0]), version)
-            if key in previous and (is_recomputed or previous[key][0]() is tensors[0]):
-                _, previous_version = previous.pop(key)
-                if version != previous_version and key not in changed and not _is_overwritten(walk, entry):
-                    changed[key] = step
-                    if any(write.function == "load_state_dict" for write in walk.writes_in_training(entry)):
-                        self._has_loader.add(key)
+        self._latest = {key: _Scanned.of(model) for key, model in models.items()}
+        for key, before in previous.items():
+            if key in models and _continues(walk, models[key], before):
+                self._compare(walk, models[key], before, step)
+            else:  # the script has dropped it, or has made it anew
+                self._changed.pop(key, None)
 
-        # The script has dropped the others, or has made them anew.
-        changed = {key: changed_by for key, changed_by in changed.items() if key not in previous}
-        if changed != self._changed:
-            self._changed = changed
+        if self._changed != changed_before:
             self._record()
             self._announce()
+        return models
+
+    def _compare(self, walk: VariableWalk, model: UnsavedModel, before: _Scanned, step: int) -> None:
+        entry = model.entry
+        key = key_of(entry)
+        is_counted = before.first_tensor() is model.tensors[0] and self._latest[key].version != before.version
+        has_other_values = model.layout == before.layout and model.checksum != before.checksum
+        if not (is_counted or has_other_values):
+            return
+        if not (is_counted or _is_recomputed(walk, entry)) and self._is_spare(model):
+            self._changed.pop(key, None)
+        elif key not in self._changed and not _is_overwritten(walk, entry):
+            self._changed[key] = step
+            if is_counted:
+                self._checksums.pop(key, None)
+            if any(write.function == "load_state_dict" for write in walk.writes_in_training(entry)):
+                self._has_loader.add(key)
+
+    def _is_copy(self, model: UnsavedModel) -> bool:
+        return bool(model.counterparts and self._recent_weights.is_spare(model.counterparts, is_module=True))
+
+    def _is_spare(self, model: UnsavedModel) -> bool:
+        """Whether it is a copy, or tensors outside a module that are unlike the weights, such as gradients."""
+        if isinstance(model.entry.value, nn.Module):
+            return self._is_copy(model)
+        return bool(self._recent_weights.is_spare(model.counterparts, is_module=False))
 
     def _name_lost(self, step: float, restored: set[str]) -> list[str]:
         """Return the paths of what a resume from `step` lacks."""
@@ -135,7 +176,9 @@ class FrameworkVariables:
 
     def _record(self) -> None:
         with self._tracker.paused():
-            self._tracker.ledger.append(_EVENT, training=self._training, initial=self._initial, changed=self._changed)
+            self._tracker.ledger.append(
+                _EVENT, training=self._training, initial=self._initial, checksums=self._checksums, changed=self._changed
+            )
 
     def _announce(self) -> None:
         reason = ""
@@ -170,17 +213,27 @@ def _list_writes(walk: VariableWalk, entry: Found) -> list[Assignment]:
     return list(dict.fromkeys(writes))
 
 
-def _is_updated_through_data(walk: VariableWalk, entry: Found) -> bool:
-    return any(write.is_through_data and write.form in FROM_OLD_VALUE for write in _list_writes(walk, entry))
+def _continues(walk: VariableWalk, model: UnsavedModel, before: _Scanned) -> bool:
+    """Whether it has the tensors of the previous scan, or may have computed its new ones from those."""
+    return before.first_tensor() is model.tensors[0] or not _is_made_anew(walk, model.entry)
+
+
+def _list_assignments(walk: VariableWalk, entry: Found) -> list[Assignment]:
+    return [write for write in walk.assignments_in_training(entry) if write.function != "load_state_dict"]
+
+
+def _is_made_anew(walk: VariableWalk, entry: Found) -> bool:
+    """Whether new tensors mean that it has begun again, as they always do in a module."""
+    fresh = [write for write in _list_assignments(walk, entry) if write.form not in FROM_OLD_VALUE]
+    return isinstance(entry.value, nn.Module) or any(not write.tests_old_value for write in fresh)
 
 
 def _is_recomputed(walk: VariableWalk, entry: Found) -> bool:
-    """Whether the training computes new tensors for it from the old ones, and never has it begin again."""
-    assignments = [write for write in walk.assignments_in_training(entry) if write.function != "load_state_dict"]
-    updates = [write for write in assignments if write.form in FROM_OLD_VALUE]
-    if isinstance(entry.value, nn.Module) or any(not write.tests_old_value for write in {*assignments} - {*updates}):
+    """Whether the source computes new tensors for it from the old ones, and never has it begin again."""
+    if _is_made_anew(walk, entry):
         return False
-    return bool(updates) or Uses(walk, entry).is_computed_from_itself()
+    has_update = any(write.form in FROM_OLD_VALUE for write in _list_assignments(walk, entry))
+    return has_update or Uses(walk, entry).is_computed_from_itself()
 
 
 def _is_overwritten(walk: VariableWalk, entry: Found) -> bool:

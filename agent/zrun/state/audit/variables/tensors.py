@@ -9,8 +9,8 @@ device arrives later. Of a tensor that foreign_modules.py forbids to read, only 
 
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
-from functools import cached_property, partial
+from collections.abc import Callable
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -21,6 +21,7 @@ from zrun.restart.verify.live_objects import local_part
 from zrun.state.audit.variables.assignments import FROM_OLD_VALUE
 from zrun.state.audit.variables.carried import is_carried_state
 from zrun.state.audit.variables.copies import INTEGERS_BY_SIZE, RecentWeights, can_sample
+from zrun.state.audit.variables.mapped_memory import MappedMemory
 from zrun.state.audit.variables.walk import VariableWalk, key_of, tensors_in
 from zrun.state.data.walker import FUNCTIONS, Found
 from zrun.watch.objects.digests import sample_of, version_of
@@ -79,7 +80,7 @@ class UnsavedTensors:
                 self.recent_weights.follow(weights.sources)
 
             owner = _owner_of(entry)
-            layout: list[object] = [(part.shape, part.dtype, part.device) for part in parts]
+            layout = _layout_of(parts)
             watched = _Watched(None if owner is None else weakref.ref(owner.value), weakref.ref(tensors[0]), layout)
             self._watched[key] = watched
             if is_readable(checksum := weights.checksum(parts)):
@@ -106,18 +107,38 @@ class UnsavedTensors:
             self._on_change(values["path"], values["hint"])
 
 
-def find_unsaved_models(walk: VariableWalk) -> Iterator[tuple[Found, list[torch.Tensor], Callable[[], int]]]:
-    """Yield the unsaved modules and sets of tensors like the weights, except an engine's.
+class UnsavedModel(NamedTuple):
+    entry: Found
+    tensors: list[torch.Tensor]
+    layout: list[object]
+    """That of the tensors in the checksum. It is empty if none may be read."""
+    checksum: int
+    counterparts: list[torch.Tensor]
+    """The tensors that `RecentWeights` can compare with the weights."""
 
-    This reads no tensor. Each comes with a function that does, and waits for a checksum of some values.
-    """
+
+def find_unsaved_models(walk: VariableWalk, memory: MappedMemory, recent_weights: RecentWeights) -> list[UnsavedModel]:
+    """Return the unsaved modules and sets of tensors like the weights, except an engine's. This waits for a device."""
     weights = _Weights(walk)
-    for entry in _sort_holders(walk):
-        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+    found = []
+    memory.refresh()
+    with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
+        for entry in _sort_holders(walk):
             tensors = weights.without_foreign(weights.take_unsaved(entry))
-            is_model = bool(tensors) and weights.is_model(entry, tensors)
-        if is_model:
-            yield entry, tensors, partial(weights.read_checksum, tensors)
+            if tensors and weights.is_model(entry, tensors):
+                found.append((entry, tensors, weights.find_counterparts(tensors)))
+        recent_weights.follow(weights.sources if any(counterparts for *_, counterparts in found) else [])
+
+        models = []
+        for entry, tensors, counterparts in found:
+            parts = list(filter(memory.can_read, weights.choose_parts(tensors)))
+            comparable = list(filter(recent_weights.can_compare, counterparts))
+            models.append(UnsavedModel(entry, tensors, _layout_of(parts), int(weights.checksum(parts)), comparable))
+    return models
+
+
+def _layout_of(parts: list[torch.Tensor]) -> list[object]:
+    return [(part.shape, part.dtype, part.device) for part in parts]
 
 
 def _sort_holders(walk: VariableWalk) -> list[Found]:
@@ -184,9 +205,13 @@ class _Weights:
 
     @cached_property
     def _probe(self) -> torch.Tensor | None:
-        """The trained weight by which a copy is recognized: the last matrix, or else the last of any shape."""
+        """The trained weight by which a copy is recognized: the last matrix, or else the last of any shape.
+
+        One with an optimizer's state goes first, because the average of an unused weight is equal to that weight.
+        """
         trained = [weight for weight in self._parameters if weight.requires_grad and can_sample(local_part(weight))]
-        return max(reversed(trained), key=lambda weight: weight.dim() > 1, default=None)
+        is_updated = self._walk.has_optimizer_state
+        return max(reversed(trained), key=lambda weight: (weight.dim() > 1, is_updated(weight)), default=None)
 
     @cached_property
     def sources(self) -> list[torch.Tensor]:
@@ -227,10 +252,6 @@ class _Weights:
         chosen = {id(tensor): tensor for tensor in [*by_shape.values()][-_SAMPLED_TENSORS:] + spread}
         parts = list(filter(can_sample, map(local_part, chosen.values())))
         return [part for part in parts if part.device == parts[0].device]
-
-    def read_checksum(self, tensors: list[torch.Tensor]) -> int:
-        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
-            return int(self.checksum(self.choose_parts(tensors)))
 
     def checksum(self, parts: list[torch.Tensor]) -> torch.Tensor:
         """Return a scalar that changes when the `parts` do. It may be on their device."""

@@ -202,6 +202,9 @@ class VariableWalk(_ScriptWalker):
             tensors += (tensor for state in optimizer.state.values() for tensor in tensors_in(state))
         return tensors
 
+    def has_optimizer_state(self, weight: torch.Tensor) -> bool:
+        return any(weight in optimizer.state for optimizer in self._optimizers.values())
+
     def list_saved_weights(self) -> Iterator[list[torch.Tensor]]:
         """Yield the parameters of each saved module, and the tensors of each saved container, if they may be read."""
         modules = [value for value in self._saved if isinstance(value, nn.Module)]
