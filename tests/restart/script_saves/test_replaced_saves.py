@@ -15,6 +15,7 @@ from tests.support.restart.opened_files import list_opened_files
 from tests.support.restart.verification import start
 from tests.worker.hooked import install
 
+from zrun.core import env
 from zrun.core.host import file_system
 from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import kept_files
@@ -582,6 +583,27 @@ def test_a_larger_save_of_this_attempt_counts(begin, monkeypatch):
     torch.save({"average": torch.ones(3 * BEST.stat().st_size)}, "out/average.pt")
     second.train()
     assert not KEPT.exists()
+
+
+@pytest.mark.parametrize("begin_managed", ["session"], indirect=True)
+def test_a_sessions_own_checkpoint_is_no_save_of_the_script(begin_managed, monkeypatch):
+    monkeypatch.setenv(env.CHECKPOINT_DIR, str(Path("checkpoints").absolute()))
+    begin_managed(1).save(BEST)
+    SmallDisk(monkeypatch, 1.5)
+    begin_managed(2).save(BEST)
+    Path("checkpoints").mkdir()
+    Path("checkpoints/manifest.json").write_text("{}")
+    assert KEPT.exists()
+
+
+def test_each_deletion_has_its_own_words(begin_managed, monkeypatch):
+    """The agent passes on equal news only once."""
+    begin_managed(1).save(BEST).save(LAST)
+    disk = SmallDisk(monkeypatch, 1.5)
+    second = begin_managed(2)
+    for path in (BEST, LAST, BEST):
+        disk.save(second, path)
+    assert len({what for what in news(second) if "were deleted" in what}) == 2
 
 
 def test_each_rank_that_saves_counts(begin, monkeypatch):

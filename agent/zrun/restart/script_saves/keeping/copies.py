@@ -83,20 +83,18 @@ class KeptCopies:
         rest = [place for other in all_copies if other.folder == folder and other != copies for place in other.places]
         with file_stream.paused():
             if copies.is_last_resort or any(map(reads.exists, rest)):
-                names = sorted(str(place.relative_to(folder)) for place in copies.places)
-                what = f"the copies of {format_list(names, _MAX_NAMED)}"
                 gone = Path(commonpath(copies.places))
                 for place in copies.places:
                     with suppress(OSError):  # the result is checked below
                         place.unlink()
             else:
-                what = "the earlier saves"
                 gone = folder
                 kept_files.delete(folder)
 
         is_deleted = not any(map(reads.exists, copies.places))
         if is_deleted:
-            self._report(f"{what} in {folder} were deleted {reason}", gone)
+            names = sorted(str(place.relative_to(folder)) for place in copies.places)
+            self._report(f"the copies of {format_list(names, _MAX_NAMED)} in {folder} were deleted {reason}", gone)
         return is_deleted
 
 

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from zrun.core import env
 from zrun.core.guard import Guard
 from zrun.core.host import file_system
 from zrun.core.host.probe_files import unnamed_probe
@@ -73,14 +74,21 @@ class Reserve:
     # Before a write
 
     def on_event(self, event: FileEvent) -> None:
-        if not self._stores or not self._tracker.recorder.is_tracked(event.target or event.path):
+        if not self._stores or event.operation is Operation.READ or self._is_zruns(event.target or event.path):
             return
-        self._has_written |= event.operation is not Operation.READ
+        self._has_written = True
         if event.operation is Operation.WRITE:
             is_opened_save = bool(event.flags) and (event.kind is Kind.STATE or file_types.is_temporary(event.path))
             self._check(event.path, is_opened_save=is_opened_save)
         if event.operation in {Operation.WRITE, Operation.MOVE} and training_of(self._rank).step:
             self._unmeasured[event.target or event.path] = self._rank.rank  # the next check finds its new size
+
+    def _is_zruns(self, path: Path) -> bool:
+        """zrun's checkpoints make their own room. Under a Session, the tracker does not know their directory."""
+        if not self._tracker.recorder.is_tracked(path):
+            return True
+        directory = env.get(env.CHECKPOINT_DIR) if training_of(self._rank).uses_session else ""
+        return bool(directory) and path.is_relative_to(os.path.realpath(directory))
 
     def step_counted(self, _step: int) -> None:
         """Leave room for the writes that zrun does not see, such as those to an open log."""
