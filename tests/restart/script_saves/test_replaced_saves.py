@@ -1,6 +1,7 @@
 """A resumed script that has forgotten its best score does not destroy its best model."""
 
 import errno
+import math
 import os
 import pickle
 import shutil
@@ -21,9 +22,10 @@ from zrun.core.ipc.events import RankEventKind
 from zrun.formats.script_saves import kept_files
 from zrun.restart.script_saves import hooks, native_files, room
 from zrun.restart.script_saves.final_weights import FinalWeights
-from zrun.restart.script_saves.keeping import replacement_keeper
+from zrun.restart.script_saves.keeping import replacement_keeper, reserve
 from zrun.watch.errors import failed_writes
 from zrun.watch.process.file_events import FileEvent, Operation
+from zrun.watch.rank.metrics import recorder_of
 from zrun.watch.steps.training import StepSource, training_of
 
 __all__ = ["install", "start"]
@@ -563,6 +565,66 @@ def test_a_copy_outlasts_the_write_for_which_there_is_just_room_but_not_the_next
         assert read(KEPT) == best
     second.train()  # its logs may need the room
     assert not KEPT.exists()
+
+
+def test_a_script_that_overwrites_its_files_keeps_the_copy(begin, monkeypatch):
+    best = run_first(begin)
+    monkeypatch.setattr(reserve, "_MARGIN_BYTES", 100, raising=False)
+    Path("out/status.json").write_text("{}")
+    disk = SmallDisk(monkeypatch, 0)
+    disk.limit += 1.5 * BEST.stat().st_size
+    second = begin(2)
+    for path in (BEST, LAST, BEST):
+        disk.save(second, path, in_place=True)
+        Path("out/status.json").write_text("{}")
+        second.train().save(path)
+    assert read(KEPT) == best
+
+
+def test_a_file_system_that_reports_no_size_is_not_full(begin, monkeypatch):
+    best = run_first(begin)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=0, used=0, free=0))
+    second = begin(2)
+    atomically(second)
+    second.train()
+    assert read(KEPT) == best
+
+
+def test_a_probe_without_fallocate_does_not_write_a_whole_save(begin, monkeypatch):
+    run_first(begin)
+    second = begin(2).save(BEST)
+    written = []
+    monkeypatch.setattr(reserve, "_PROBE_PIECE_BYTES", 100, raising=False)
+    monkeypatch.setattr(reserve, "time", SimpleNamespace(monotonic=lambda: sum(written) / 200))
+    monkeypatch.setattr(os, "posix_fallocate", lambda _handle, _offset, size: written.append(size))
+    for epoch in (1, 2):
+        with Path(f"out/epoch-{epoch}.pt").open("wb") as file:
+            second.save(file)
+    assert sum(written) == 200
+
+
+def test_a_small_temporary_file_of_each_step_causes_no_further_probe(begin, monkeypatch):
+    run_first(begin)
+    second = begin(2).save(BEST)
+    probes = []
+    monkeypatch.setattr(os, "posix_fallocate", lambda *arguments: probes.append(arguments))
+    for _ in range(3):
+        Path("out/status.tmp").write_text("{}")
+        Path("out/status.tmp").replace("out/status.json")
+        second.train()
+    assert len(probes) == 1
+
+
+@pytest.mark.parametrize("has_recovered", [False, True])
+def test_the_last_healthy_save_makes_room_only_once_the_loss_is_finite_again(begin, monkeypatch, has_recovered):
+    attempt = begin(1).save(LAST).train(2)
+    recorder_of(attempt.rank).watch(4, {"loss": 1.0})
+    recorder_of(attempt.rank).watch(5, {"loss": math.nan})
+    SmallDisk(monkeypatch, 1.5).save(attempt, LAST)
+    if has_recovered:
+        recorder_of(attempt.rank).watch(6, {"loss": 1.0})
+    with Path("out/new.tmp").open("wb"):
+        assert Path("run/preserved/before-step-5/last.pt").exists() != has_recovered
 
 
 def test_a_large_cache_of_the_set_up_costs_no_copy(begin, start, monkeypatch):

@@ -51,7 +51,7 @@ class Disk:
             write(file, view)
 
         monkeypatch.setattr(NewLocalFile, "write", write_if_room)
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=self.shown_free))
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=self.shown_free))
 
     @property
     def free(self):

@@ -182,7 +182,9 @@ def test_a_copy_of_the_scripts_save_makes_room(tmp_path, monkeypatch, is_quota, 
         write(file, view)
 
     monkeypatch.setattr(NewLocalFile, "write", write_if_room)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=(is_quota or not place.exists()) << 20))
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=(is_quota or not place.exists()) << 20)
+    )
     deleted = []
     options = {"beside_ranks": beside_ranks, "on_copies_deleted": lambda _, gone: deleted.append(gone)}
     assert persist_newest(tmp_path / "checkpoints", "j", "toy", 0, **options)["step"] == 5

@@ -103,5 +103,6 @@ def free_bytes(path: Path) -> int:
     """Return the bytes available under `path`, which need not exist yet, or -1 if unknown."""
     for folder in (path, *path.parents):
         with contextlib.suppress(OSError):
-            return shutil.disk_usage(folder).free
+            usage = shutil.disk_usage(folder)
+            return usage.free if usage.free or usage.total else -1  # FUSE and ramfs may report only zeros
     return -1

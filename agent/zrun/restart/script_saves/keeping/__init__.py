@@ -4,7 +4,7 @@ To *keep* a file is to link, move or copy it to a *place*; see formats/script_sa
 
     Rule                    Keeps                                                  Until
     backup_rules.py         an earlier attempt's log, or its unloaded save         the save's room is needed
-    last_healthy.py         the last save before a loss that is not finite         its room is needed
+    last_healthy.py         the last save before a loss that is not finite         it is finite, and room is needed
     removed_saves.py        the saves that a restarted set-up deletes              zrun has restored its own state
     rescue_saves.py         what a save in the script's cleanup replaces           that save is known to be whole
     original_keeper.py      any file that a restart destroys                       zrun can no longer end that restart

@@ -101,6 +101,8 @@ class BackupRules:
 
     def keep_last_healthy(self, root: Path, *, in_place: bool) -> None:
         """While the loss is not finite, preserve the last save from before that, if the operation would destroy it."""
-        if self._last_healthy.is_needed and self._recorder.is_tracked(root):
+        if not self._last_healthy.is_needed:
+            self._last_healthy.release()
+        elif self._recorder.is_tracked(root):
             saves = {path: file.save for path, file in self._earlier.items()} | self._recorder.save_ids_by_path
             self._last_healthy.protect(files_of(root), root, saves, in_place=in_place)

@@ -62,10 +62,17 @@ class LastHealthySave:
         self._backups = backups
         self._choices: dict[int, _Choice] = {}
         """The choices so far, by the first step with a bad loss."""
+        self._unrecorded: list[tuple[Path, Path]] = []
+        """The paths and places of the copies that make room for no write yet."""
 
     @property
     def is_needed(self) -> bool:
         return recorder_of(self._rank).diverged_at() is not None
+
+    def release(self) -> None:
+        """Call once the loss is finite again. Until then the copies have the only good weights, and stay."""
+        while self._unrecorded:
+            self._backups.record(*self._unrecorded.pop())
 
     def protect(
         self, paths: Iterable[Path], root: Path, saves: Mapping[Path, SaveId | None], *, in_place: bool
@@ -95,7 +102,7 @@ class LastHealthySave:
             for path in filter(reads.is_file, paths_to_preserve):
                 relative_path = path.relative_to(root.parent)
                 backup = kept_files.keep(path, [place / relative_path for place in places], *means)
-                self._backups.record(path, backup)
+                self._unrecorded.append((path, backup))
                 if path in choice.safe_files:
                     choice.safe_backups.append(backup)
                 if not choice.is_announced:

@@ -2,7 +2,8 @@
 
 zrun can repeat a failed `torch.save` to a path, but not a write to an open file, whose size it does not know either. So
 copies stay only while their disk also has room for the *reserve*: the largest saved file of each rank. That is checked
-before each write of the script, and after a step with a write. A job without copies causes no I/O here.
+before each write of the script, and after a step with a write. The rank's own share is only a margin, unless it is
+about to add a file. A job without copies causes no I/O here.
 
 A quota does not show in the free space. So before the script opens a save, a probe allocates the rank's share.
 """
@@ -30,9 +31,22 @@ from zrun.watch.process import file_stream
 from zrun.watch.process.file_events import FileEvent, Operation
 from zrun.watch.steps.training import training_of
 
-_FAST_PROBE_S: Final = 1.0
-"""Without fallocate, a probe takes as long as a save. It is then made only once after each new copy."""
+_MARGIN_BYTES: Final = 64 << 20
+"""For logs, and for a file that grows as it is overwritten."""
+_PROBE_PIECE_BYTES: Final = 64 << 20
+_MAX_PROBE_S: Final = 1.0
+"""Without fallocate, a whole probe would take as long as a save. It then ends early, and only a new copy repeats it."""
+_LARGE_SHARE: Final = 0.01
+"""A file below this share of the rank's largest, such as a status file of each step, calls for no further probe."""
 _REASON: Final = "to leave room for the script's saves"
+
+
+def _frees_its_room(path: Path) -> bool:
+    """Whether a write replaces content that nothing else holds. A temporary file may be a fragment. Raises OSError."""
+    if file_types.is_temporary(path) or not reads.exists(path):
+        return False
+    status = path.stat()
+    return status.st_size > 0 and status.st_nlink == 1
 
 
 class Reserve:
@@ -53,6 +67,7 @@ class Reserve:
         """The size of the largest saved file, by device and rank."""
         self._has_written = True
         self._is_probe_due = True
+        self._is_probe_fast = True
 
         self._rank.part(room.HolderSources).sources.append(self._list_holders)
         for entry in tracker.entries:
@@ -118,6 +133,7 @@ class Reserve:
                 status = path.stat()
                 key = (status.st_dev, rank)
                 self._largest[key] = max(self._largest.get(key, 0), status.st_size)
+                self._is_probe_due |= self._is_probe_fast and status.st_size >= _LARGE_SHARE * self._largest[key]
 
     def _leave_room(self, store: Path, path: Path | None, *, is_probed: bool) -> None:
         """`path` is about to be written. Raises OSError."""
@@ -128,6 +144,8 @@ class Reserve:
         # A copy tells the size of its successor, and must outlast that write if there is room for both.
         if path in self._places and reads.exists(self._places[path]):
             sizes[self._rank.rank] = self._places[path].stat().st_size
+        if path is None or _frees_its_room(path):
+            sizes[self._rank.rank] = min(sizes.get(self._rank.rank, 0), _MARGIN_BYTES)
         needed = sum(sizes.values())
 
         if 0 <= file_system.free_bytes(store) < needed:
@@ -140,20 +158,23 @@ class Reserve:
         size = sizes.get(self._rank.rank, 0)
         while is_probed and reads.exists(store) and self._is_refused(store, size):
             if not self._copies.free_next(store, _REASON):
-                self._is_probe_due = False
                 return
 
     def _is_refused(self, folder: Path, size: int) -> bool:
         """Whether a file of that size lacks room. Another error proves nothing."""
-        began_at = time.monotonic()
+        deadline = time.monotonic() + _MAX_PROBE_S
         try:
             with unnamed_probe(folder) as handle:
-                os.posix_fallocate(handle, 0, size)
+                for offset in range(0, size, _PROBE_PIECE_BYTES):
+                    if time.monotonic() >= deadline:
+                        return False
+                    os.posix_fallocate(handle, offset, min(_PROBE_PIECE_BYTES, size - offset))
                 os.fsync(handle)  # NFS reports a full disk only now
         except OSError as error:
             return error.errno in {errno.ENOSPC, errno.EDQUOT}
         finally:
-            self._is_probe_due = time.monotonic() - began_at < _FAST_PROBE_S
+            self._is_probe_due = False
+            self._is_probe_fast = time.monotonic() < deadline
         return False
 
     # After a write has failed all the same
