@@ -41,6 +41,17 @@ def test_a_credential_that_the_script_has_read_from_its_environment(declare, nam
     assert decode(stored, {}.get) == {"header": f"Bearer {second}"}
 
 
+@pytest.mark.parametrize("password", ["short", "a-longer-password"])
+def test_a_credential_of_the_command_returns_without_the_variable_that_it_came_from(declare, monkeypatch, password):
+    url = f"postgresql://me:{password}@db/runs"
+    monkeypatch.setenv("DATABASE_URL", url)
+    declare(password, name_for("url_password", password), is_redacted=password != "short")
+    stored = encode(url, "extra")
+    assert password not in stored
+    monkeypatch.delenv("DATABASE_URL")  # `zrun resume` in another shell
+    assert decode(stored, {}.get) == url
+
+
 @pytest.mark.parametrize(
     ("name", "value"),
     [

@@ -47,9 +47,16 @@ def secrets_in_state() -> dict[str, str]:
         for name, value in env.without_zrun_variables(env.snapshot()).items()
         if len(value) >= _SHORTEST_UNDECLARED
         and name.isidentifier()  # a reference can name no other variable
-        and credentials.hide_in_text(value, {}, name) != value
+        and _has_unknown_credential(name, value)
     }
     return undeclared | {name: value for name, value in declared_secrets().items() if len(value) >= _SHORTEST_IN_STATE}
+
+
+def _has_unknown_credential(name: str, value: str) -> bool:
+    """A resume has the job's own credentials again, but may lack another variable that holds one."""
+    found: dict[str, str] = {}
+    credentials.hide_in_text(value, found, name)
+    return not {*found.values()} <= {*given_credentials().values()}
 
 
 def hide_in_state(text: str, key: str = "") -> str:
