@@ -29,7 +29,9 @@ class MappedMemory:
             return False
         address = part.data_ptr()
         if part.is_cpu:
-            return _is_mapped_on_host(address)
+            # A mapped file of weights loses its end if the script replaces its contents with shorter ones.
+            last_offset = sum((size - 1) * stride for size, stride in zip(part.shape, part.stride(), strict=True))
+            return _is_mapped_on_host(address) and _is_mapped_on_host(address + last_offset * part.element_size())
         if not part.is_cuda:
             return False
         if self._segments is None:
@@ -39,6 +41,8 @@ class MappedMemory:
 
 def _list_default_segments() -> list[range]:
     try:
+        if torch._C._cuda_isHistoryEnabled():  # noqa: SLF001 - no public name
+            return []  # a snapshot would resolve the stack of each recorded allocation, which can take minutes
         segments = torch.cuda.memory_snapshot()  # type: ignore[no-untyped-call]
     except RuntimeError:  # the script has chosen another allocator
         return []
@@ -50,7 +54,7 @@ def _list_default_segments() -> list[range]:
 
 
 def _is_mapped_on_host(address: int) -> bool:
-    """Have the kernel copy one byte, which fails with EFAULT where the process itself would get SIGSEGV."""
+    """Have the kernel copy one byte, which fails with EFAULT where the process would get SIGSEGV or SIGBUS."""
     reader, writer = os.pipe()
     try:
         os.write(writer, (ctypes.c_char * 1).from_address(address))
