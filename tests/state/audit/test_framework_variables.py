@@ -121,6 +121,7 @@ SOUND |= {
 UNCOUNTED = {
     "helper": (HELPER, "ema.update()"),
     "data": (COPY, f"{PAIRS} slow.data.mul_(0.9).add_(fast.data, alpha=0.1 * step)"),
+    "data, once so far": (COPY, f"if step == 5:\n    {PAIRS} slow.data.lerp_(fast + 1, 0.1)"),
     "data assigned": (COPY, f"{PAIRS} slow.data = 0.9 * slow.data + step * fast.data"),
     "data with an operator": (COPY, f"{PAIRS} slow.data += step * fast"),
     "new items": (NAMED, f"{EACH} ema[name] = 0.9 * ema[name] + step * fast"),
@@ -177,6 +178,13 @@ IMPORTED_AND_SOUND = {
     "frozen reference": (COPY, "ema(torch.ones(4))"),
     "frozen tensors": (NAMED, "pass"),
     "teacher that is cast": (COPY, "if step == 3: ema.bfloat16()"),
+    "teacher that is cast and cast back": (COPY, "if step % 3 == 0: ema.half().float()"),
+    "teacher that is assigned its cast": (COPY, "global ema\nema = ema.to(torch.half)\nema = ema.to(torch.float)"),
+    "teacher in another memory format": ("ema = nn.Conv2d(32, 32, 3)", "ema.to(memory_format=torch.channels_last)"),
+    "teacher that is loaded in the first step": (
+        f"{COPY}\nstored = [weight.detach() + 1 for weight in ema.parameters()]",
+        "if step == done + 1: helpers.overwrite(ema, stored)",
+    ),
     "copy": (COPY, "if step % 3 == 0: helpers.overwrite(ema, model)"),
     "copy in 16 bits": (f"{COPY}.bfloat16()", "if step % 3 == 0: helpers.overwrite(ema, model)"),
     "copy in a list": (TENSORS, "if step % 3 == 0: helpers.overwrite(ema, model)"),
@@ -193,6 +201,7 @@ IMPORTED_AND_SOUND = {
 }
 IMPORTED_AND_LOST = {
     "module": (COPY, "helpers.blend(ema, model)"),
+    "once before the save": (COPY, "if step % 6 == 0: helpers.blend(ema, model)"),
     "module with new data": (COPY, "helpers.replace_data(ema, model)"),
     "part of the model": ("ema = copy.deepcopy(model[0])", "helpers.blend(ema, model[0])"),
     "list": (TENSORS, "helpers.blend(ema, model)"),

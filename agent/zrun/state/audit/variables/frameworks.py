@@ -6,6 +6,7 @@ whose tensors kill the rank if they are read while it sleeps. So a tensor is rea
 - A module has changed if its *version* has: the sum of its tensors' counts of writes in place.
 - Those miss an update through `.data`, and one that makes new tensors. So it has also changed if the checksum of some
   values has, unless these are now a copy of the recent weights.
+- A cast there and back changes the values too, but only once. So the source must show an update, or it must recur.
 - It is a plain copy too, as for an evaluation, if the source only overwrites it.
 - The script has restored it by itself if a resume begins with another version than the training did. Where no version
   has shown the change, another checksum counts too, unless the values are a copy of the restored weights.
@@ -84,6 +85,8 @@ class FrameworkVariables:
         self._checksums: dict[str, int] = dict(earlier[-1].get("checksums", {})) if earlier and done else {}
         """The initial checksums, except of what has changed its version."""
         self._latest: dict[str, _Scanned] = {}
+        self._first_changes: dict[str, int] = {}
+        """The step by which each has first had other values. It may not count as changed yet."""
         self._memory = MappedMemory()
         self._recent_weights = RecentWeights(self._memory.can_read)
         self._restored: set[str] = set()
@@ -136,7 +139,7 @@ class FrameworkVariables:
             if key in models and _continues(walk, models[key], before):
                 self._compare(walk, models[key], before, step)
             else:  # the script has dropped it, or has made it anew
-                self._changed.pop(key, None)
+                self._forget(key)
 
         if self._changed != changed_before:
             self._record()
@@ -151,13 +154,20 @@ class FrameworkVariables:
         if not (is_counted or has_other_values):
             return
         if not (is_counted or _is_recomputed(walk, entry)) and self._is_spare(model):
-            self._changed.pop(key, None)
+            self._forget(key)
         elif key not in self._changed and not _is_overwritten(walk, entry):
-            self._changed[key] = step
+            first_change = self._first_changes.setdefault(key, step)
+            if not (is_counted or first_change < step or _is_updated_in_source(walk, entry)):
+                return
+            self._changed[key] = step if is_counted else first_change
             if is_counted:
                 self._checksums.pop(key, None)
             if any(write.function == "load_state_dict" for write in walk.writes_in_training(entry)):
                 self._has_loader.add(key)
+
+    def _forget(self, key: str) -> None:
+        self._changed.pop(key, None)
+        self._first_changes.pop(key, None)
 
     def _is_copy(self, model: UnsavedModel) -> bool:
         return bool(model.counterparts and self._recent_weights.is_spare(model.counterparts, is_module=True))
@@ -211,6 +221,11 @@ def _list_writes(walk: VariableWalk, entry: Found) -> list[Assignment]:
         named = [write for source in sources for write in source.variables.get(symbol.path, ())]
         writes += [write for write in named if symbol.scope in {"", write.function} and walk.may_repeat(write)]
     return list(dict.fromkeys(writes))
+
+
+def _is_updated_in_source(walk: VariableWalk, entry: Found) -> bool:
+    has_update = any(write.is_in_place and write.form in FROM_OLD_VALUE for write in _list_writes(walk, entry))
+    return has_update or _is_recomputed(walk, entry)
 
 
 def _continues(walk: VariableWalk, model: UnsavedModel, before: _Scanned) -> bool:
