@@ -10,6 +10,7 @@ from functools import cached_property
 from pathlib import Path
 
 from zrun.core import env
+from zrun.core.ipc.settings import RankSettings
 from zrun.core.storage import reads
 from zrun.formats.script_saves import history, kept_files, replaced_saves
 from zrun.formats.script_saves.ledger import Ledger
@@ -44,4 +45,5 @@ class ChildPreserver:
                 # A hard link is enough against a deletion or a rename. A write in place needs a copy.
                 backup_methods = kept_files.means_against(in_place=in_place)
                 place = kept_files.keep(path, destinations, *backup_methods)
-                replaced_saves.record_preserved(self._ledger, store, path, place)
+                if not RankSettings.from_json(env.get(env.SETTINGS)).strict:  # else it must never go to make room
+                    replaced_saves.record_preserved(self._ledger, store, path, place)
