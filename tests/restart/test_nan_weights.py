@@ -35,6 +35,14 @@ def test_a_failed_device_is_not_read_and_a_bad_loss_keeps_its_batch(start, error
     assert not reports_nan(with_weight(start(1), torch.nan), error)
 
 
+def test_an_error_without_a_message_is_examined(start):
+    class SpeechlessError(Exception):
+        def __str__(self):
+            raise RuntimeError
+
+    assert reports_nan(with_weight(start(1), torch.nan), SpeechlessError())
+
+
 def test_an_unreadable_sample_keeps_the_blame(start):
     attempt = with_weight(start(1), torch.nan)
     with pytest.raises(ZeroDivisionError) as caught:

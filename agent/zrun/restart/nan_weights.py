@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zrun.core.diagnosis.device_errors import device_error_code
-from zrun.core.errors import ZrunError
+from zrun.core.errors import ZrunError, message_of
 from zrun.core.ipc.heartbeat import Phase
 from zrun.restart.verify import digests, live_objects
 from zrun.watch.errors import report
@@ -45,7 +45,7 @@ def _may_follow_from_weights(rank: RankContext, error: BaseException, origin: di
     if origin.get("is_after_update"):  # this step's own batch may have spoiled them
         return False
     chain = report.exception_chain(error)
-    return not any(isinstance(link, ZrunError | MemoryError) or device_error_code(str(link)) for link in chain)
+    return not any(isinstance(link, ZrunError | MemoryError) or device_error_code(message_of(link)) for link in chain)
 
 
 def _search(weights: list[Any], nan_seen: threading.Event) -> None:
