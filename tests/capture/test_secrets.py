@@ -4,6 +4,8 @@ import re
 from types import SimpleNamespace
 
 import pytest
+from tests.capture.attempts import KILLED, SAVED
+from tests.support.capture.scripts import script
 from tests.support.state.secrets import declare
 
 from zrun.capture.saving import surroundings
@@ -65,6 +67,15 @@ def test_a_credential_of_the_command_returns_without_the_variable_that_it_came_f
 def test_an_ordinary_variable_stays_in_the_state(declare, name, value):
     declare(value, name, is_redacted=False)
     assert encode(value, "extra") == value
+
+
+@pytest.mark.long
+def test_a_resume_without_the_variable_leaves_the_script_its_own_value(make_loop):
+    set_up = "token = os.environ.get('HF_TOKEN'); hub = {'token': token}"
+    job = make_loop(script(set_up=set_up, after="assert token == hub['token'] == os.environ.get('HF_TOKEN')"))
+    job.attempt(KILLED, HF_TOKEN="made-up-" * 3)
+    last = job.attempt()
+    assert (last.code, last.resumed_at, last.risks) == (0, SAVED, []), last.story()
 
 
 def test_a_copy_in_the_environment_is_neither_recorded_nor_compared(declare, monkeypatch):

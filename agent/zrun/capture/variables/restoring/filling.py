@@ -28,6 +28,7 @@ from zrun.capture.variables.restoring.overrides import Overrides
 from zrun.capture.variables.views.torch_values import MODULE_DEFAULTS
 from zrun.capture.variables.views.view import Kind, View
 from zrun.core.storage import reads
+from zrun.core.strings.secret_references import has_reference
 from zrun.state.attributes import clocks
 
 
@@ -148,8 +149,9 @@ class Filler:
         path = graph.child_path(node, name, is_member=field == "members")
         if type(name) is not str or path in self.overrides.changed_by_training:
             return value
-        if _is_stale_file_path(value, current):
-            # Keep the new file path. Mark it in the node, so that later visits and checks accept it too.
+        lacks_secret = isinstance(value, str) and has_reference(value)  # its variable is not set in this attempt
+        if lacks_secret or _is_stale_file_path(value, current):
+            # Keep the new value. Mark it in the node, so that later visits and checks accept it too.
             node[field][place] = graph.LEFT
             return current
         self.overrides.entries.append((node, path))
