@@ -42,6 +42,10 @@ def test_short_values_are_left_alone_and_values_add_up() -> None:
     assert redactor.with_secrets(["hunter22"]).with_secrets([]).text("abc hunter22") == f"abc {MASK}"
 
 
+def test_a_value_is_hidden_as_torchrun_passes_it_to_a_rank() -> None:
+    assert Redactor(["pa$$word's"]).text("""pa$word's 'pa$word'"'"'s'""") == f"{MASK} '{MASK}'"
+
+
 def test_each_line_of_a_key_file_is_hidden() -> None:
     key = "-----BEGIN KEY-----\nMIIEvQIBADANBgkq\n-----END KEY-----\n"
     assert Redactor([key]).text("read MIIEvQIBADANBgkq") == f"read {MASK}"

@@ -97,7 +97,7 @@ class Redactor:
         forms: set[str] = set()
         for value in self._values:
             lines = value.splitlines()
-            parts = {value}
+            parts = {value, value.replace("$$", "$")}  # torchrun expands its ranks' arguments as templates
             if len(lines) > 1:
                 parts.update(line for line in lines if len(line) >= LONG_LINE)
             for part in parts:
