@@ -54,9 +54,9 @@ def secrets_in_state() -> dict[str, str]:
 
 def _has_unknown_credential(name: str, value: str) -> bool:
     """A resume has the job's own credentials again, but may lack another variable that holds one."""
-    found: dict[str, str] = {}
-    credentials.hide_in_text(value, found, name)
-    return not {*found.values()} <= {*given_credentials().values()}
+    recognized: dict[str, str] = {}
+    credentials.hide_in_text(value, recognized, name)
+    return not {*recognized.values()} <= {*given_credentials().values()}
 
 
 def hide_in_state(text: str, key: str = "") -> str:

@@ -120,17 +120,17 @@ class UnsavedModel(NamedTuple):
 def find_unsaved_models(walk: VariableWalk, memory: MappedMemory, recent_weights: RecentWeights) -> list[UnsavedModel]:
     """Return the unsaved modules and sets of tensors like the weights, except an engine's. This waits for a device."""
     weights = _Weights(walk)
-    found = []
+    candidates = []
     memory.refresh()
     with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001 - no public name
         for entry in _sort_holders(walk):
             tensors = weights.without_foreign(weights.take_unsaved(entry))
             if tensors and weights.is_model(entry, tensors):
-                found.append((entry, tensors, weights.find_counterparts(tensors)))
-        recent_weights.follow(weights.sources if any(counterparts for *_, counterparts in found) else [])
+                candidates.append((entry, tensors, weights.find_counterparts(tensors)))
+        recent_weights.follow(weights.sources if any(counterparts for *_, counterparts in candidates) else [])
 
         models = []
-        for entry, tensors, counterparts in found:
+        for entry, tensors, counterparts in candidates:
             parts = list(filter(memory.can_read, weights.choose_parts(tensors)))
             comparable = list(filter(recent_weights.can_compare, counterparts))
             models.append(UnsavedModel(entry, tensors, _layout_of(parts), int(weights.checksum(parts)), comparable))
