@@ -12,6 +12,7 @@ from zrun.core.diagnosis.risks import ResumeRiskError
 from zrun.core.ipc.heartbeat import StopKind
 from zrun.core.ipc.snapshots import SNAPSHOT_SLOTS
 from zrun.restart.verify import high_losses, results
+from zrun.state.tensors import allowance
 from zrun.watch.rank import context
 from zrun.watch.steps.stops import StopHandler
 from zrun.worker import Session
@@ -29,6 +30,7 @@ WAYS_TO_SAVE = {
 @pytest.fixture
 def train(start, tmp_path, monkeypatch):
     """After a first attempt that has saved, run one with these losses, and return the step that it resumes from."""
+    monkeypatch.setattr(allowance, "_heartbeats", [])  # a Session leaves its own there, which the test then closes
     monkeypatch.setattr(results, "_KILLED_WITHIN_S", 0)
     monkeypatch.setattr(high_losses, "_WRITE_EVERY_S", 0)
     monkeypatch.setenv("ZRUN_CHECKPOINT_DIR", str(tmp_path / "checkpoints"))
