@@ -138,7 +138,7 @@ class FrameworkVariables:
         for key, before in previous.items():
             if key in models and _continues(walk, models[key], before):
                 self._compare(walk, models[key], before, step)
-            else:  # the script has dropped it, or has made it anew
+            else:  # the script has dropped or recreated it
                 self._forget(key)
 
         if self._changed != changed_before:
