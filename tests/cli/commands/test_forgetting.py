@@ -32,7 +32,8 @@ def add(cluster, tmp_path):
         registry.register(job, job.partition("-")[0], folder.root, coordinator=cluster.address)
         if is_stopped:
             cluster.post(f"/api/jobs/{job}/stop", {"now": True})
-            eventually(lambda: read_state(folder) == "STOPPED")
+            # A sweep can write the final verdict before the last events, whose write would race with a deletion.
+            eventually(lambda: read_state(folder) == "STOPPED" and '"finished"' in folder.events.read_text())
         return folder
 
     return add
