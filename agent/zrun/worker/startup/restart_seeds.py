@@ -31,7 +31,6 @@ from zrun.core.host.storage_thread import StorageThread
 from zrun.core.run_dir import RunFolder
 from zrun.core.storage import reads
 from zrun.formats.batches.step_seeds import derive_seeds
-from zrun.restart.script_saves import hooks as script_saves
 from zrun.watch.process.import_hooks import when_imported
 from zrun.watch.rank.context import RankContext
 from zrun.watch.rank.set_up_seeds import SetUpSeeds
@@ -75,6 +74,8 @@ class RestartSeeds:
         return {path.name for path in paths}
 
     def _find_new_names(self, names: set[str]) -> set[str]:
+        from zrun.restart.script_saves import hooks as script_saves  # `install` also runs with that layer off
+
         rank = self._rank
         if rank.attempt == 1:
             return set(self._markers) if env.of_rank("LOCAL_RANK", "0") == "0" else set()

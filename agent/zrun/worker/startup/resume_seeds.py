@@ -63,8 +63,6 @@ class ResumeSeeds:
         self._is_over = False
 
     def install(self) -> None:
-        if not patches.is_on(_FEATURES["torch"]):
-            return
         for name in _FEATURES:
             when_imported(name, self._guard.wrap(partial(self._watch, name)))
         when_imported("torch.utils.data", self._guard.wrap(self._watch_loaders))

@@ -76,11 +76,13 @@ def seed_script(rank: RankContext, arguments: list[str], *, is_srun_task: bool =
     seeder.seed("random", random)
     for name in ("numpy.random", "torch"):
         when_imported(name, Guard(f"seeding of {name}", rank.warn).wrap(partial(seeder.seed, name)))
+    if not patches.is_on("resume-seeds"):
+        return  # its layer must not be loaded
     if rank.attempt > 1:
-        from zrun.worker.startup.resume_seeds import ResumeSeeds  # under --observe, its layer must not be loaded
+        from zrun.worker.startup.resume_seeds import ResumeSeeds
 
         ResumeSeeds(rank, shares_torch_seed=lambda: seeder.is_for_api or bool(own_job)).install()
-    elif patches.is_on("resume-seeds") and env.get(env.RUN_DIR):
+    elif env.get(env.RUN_DIR):
         from zrun.worker.startup.first_draws import FirstDraws
 
         FirstDraws(rank).install()
