@@ -3,6 +3,7 @@
 import os
 import pty
 import subprocess
+import sys
 
 import pytest
 from tests.e2e.conftest import ZRUN
@@ -66,6 +67,9 @@ def test_prompts_in_the_launching_terminal_outlast_the_watchdog(make_job):
         job.until("a wait", lambda: job.ranks()[0]["age_s"] > 2, 20, every_s=0.5)
         assert job.status()["incidents"] == []
         keys.write(b"quit\n")
+        if sys.version_info >= (3, 14):
+            job.until("a question", lambda: "Quit anyway?" in job.output(), 20)
+            keys.write(b"y\n")
         assert job.finish(30) == 100, job.story()
     assert len(job.verdict["attempts"]) == 1
     assert "debugger" in job.verdict["reason"]
@@ -92,3 +96,12 @@ def test_a_job_submitted_from_python_is_debugged_saved_and_stopped(make_job, mon
     assert files.finish() == 0
     assert "[rank 0] (Pdb) 42" in files.output()
     files.until("the supervisor's exit", lambda: not files.processes(), every_s=0.5)
+
+
+def test_a_breakpoint_without_input_fails_the_job_without_a_restart(make_job):
+    job = make_job("train.py", nproc=1)
+    (job.folder / "train.py").write_text("breakpoint()\nprint('went on')\n")
+    assert job.run() == 100, job.story()
+    assert len(job.verdict["attempts"]) == 1
+    assert "the debugger was quit or had no input" in job.verdict["reason"]
+    assert "went on" not in job.output()

@@ -10,6 +10,7 @@ import io
 import secrets
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -45,9 +46,22 @@ def install(patches: Patches, rank: RankContext) -> None:
                 if debugger.use_rawinput:  # otherwise it has its own streams, as a remote debugger does
                     stack.enter_context(_redirected(debugger, TerminalStream(channel, pause)))
                     stack.callback(observers.guard.call, channel.send, left=True)
-            return original(debugger, *args, **kwargs)
+            try:
+                return original(debugger, *args, **kwargs)
+            except SystemExit as ending:
+                _mark_if_quit(ending)
+                raise
 
     patches.around("Pdb.interaction", interaction, optional=True)
+
+
+def _mark_if_quit(ending: SystemExit) -> None:
+    """Since Python 3.14, `quit` at a breakpoint calls sys.exit(1). Only a BdbQuit keeps the job from restarting."""
+    import bdb
+
+    *_, (frame, _) = traceback.walk_tb(ending.__traceback__)
+    if frame.f_code.co_name == "do_quit":
+        ending.__cause__ = bdb.BdbQuit()
 
 
 @contextmanager
@@ -92,12 +106,16 @@ class TerminalStream(io.TextIOBase):
         self._before_read = before_read
         self._log = sys.stderr
         """The rank's real stderr, from before the redirection."""
+        self._is_unattended = False
+        """pdb may ask for a confirmation before it quits, and must not wait for that too."""
 
     def write(self, text: str, /) -> int:
         self._channel.send(text=text)
         return len(text)
 
     def readline(self, _size: int = -1, /) -> str:  # type: ignore[override]
+        if self._is_unattended:
+            return ""
         self._before_read()
         request = secrets.token_hex(8)
         self._channel.send(request=request)
@@ -116,4 +134,5 @@ class TerminalStream(io.TextIOBase):
                     return str(message["line"])
             time.sleep(_POLL_S)
         print(f"zrun: no terminal attached for {UNATTENDED_S / 60:g} minutes; quitting the debugger", file=self._log)
+        self._is_unattended = True
         return ""
