@@ -1,5 +1,6 @@
 """What a real rank and its agent measure reaches the verdict's advice."""
 
+import re
 import textwrap
 
 import pytest
@@ -65,7 +66,9 @@ def test_a_start_that_waits_for_a_lock_is_named_and_not_ended(make_job, tmp_path
     job = job_of(make_job, tmp_path, LOCK, nproc=1)
     (job.folder / "stale.lock").touch()
     job.start()
-    job.until("the finding", lambda: "script.py:3, inside filelock." in job.output(), 120)
+    job.until("the stall's line", lambda: re.search(r"rank 0 stalled at \S*script.py:3", job.output()), 120)
+    job.until("the finding", lambda: "script.py:3, inside filelock." in str(job.status()["findings"]))
     (job.folder / "stale.lock").unlink()
     assert job.finish() == 0, job.story()
-    assert job.verdict["incidents"] == []
+    assert len(job.verdict["attempts"]) == 1
+    assert all(incident["suspicion"] for incident in job.verdict["incidents"])

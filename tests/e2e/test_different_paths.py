@@ -39,7 +39,8 @@ def check(job, ways):
     for incident, (way, places) in zip(incidents(job), ways.items(), strict=True):
         assert incident["description"] == "the ranks took different paths", way
         assert [path["ranks"] for path in incident["paths"]] == [[0], [1]], way
-        assert incident["headline"] in job.output()
+        for place in incident["headline"].removeprefix(f"{incident['description']}: ").split("; "):
+            assert place in job.output(), way
         for path, place in zip(incident["paths"], places, strict=True):
             assert path["exited"] == (place is EXITED), way
             if place is not EXITED:

@@ -66,7 +66,7 @@ for step in range(saved["step"] + 1, 9):
     model(torch.ones(4)).square().sum().backward()
     optimizer.step()
     average.lerp_(model.weight.detach(), 0.1)
-    torch.save({"step": step, "model": model.state_dict()}, "last.pt")
+    torch.save({"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}, "last.pt")
 torch.save({"weight": average}, "average.pt")
 """
 

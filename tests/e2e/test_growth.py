@@ -28,4 +28,5 @@ def test_a_leak_is_charted_warned_of_once_and_named_in_the_verdict(tmp_path, kin
     usage = json.loads(next(tmp_path.rglob("series.json")).read_text())["usage"]
     column = {"kept-batches": "open_files:max", "memory-in-worker": "rank_memory_bytes", "gpu": "rank_gpu_bytes"}[kind]
     values = [value for value in usage[column] if value is not None]
-    assert max(values) > 2 * values[len(values) // 4]
+    # The process's own memory, which depends on the versions of Python and torch, is no part of the leak.
+    assert max(values) - values[0] > max(values[0], 2 * (values[len(values) // 4] - values[0]))
