@@ -149,7 +149,9 @@ def test_a_child_process_keeps_the_checkpoint_that_a_restart_has_not_loaded(make
 @pytest.mark.parametrize("child", ["converter", "evaluator", "exporter"])
 def test_old_weights_that_a_child_saves_are_not_the_resume_point(make_job, child):
     job = make_job(f"{SCRIPTS / 'unedited/old_weights.py'} {child}", nproc=1)
-    assert job.run() == 0, job.story()
+    # The exporter's saves lack Adam's moments, a loss that the job must accept by asking for restarts.
+    options = ["--set", "restart.max_restarts=1"] if child == "exporter" else []
+    assert job.run(*options) == 0, job.story()
     assert [attempt["first_step"] for attempt in job.verdict["attempts"]] == [1, 21], job.story()
     assert "loading step-20.pt" in job.output()
 
