@@ -2,13 +2,23 @@
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from tests.programs.network import loopback_namespace
-from tests.support import build_cache
+from tests.support import build_cache, older_python
 
 REQUIREMENTS = Path(__file__).with_name("requirements")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def newer_cpp_library():
+    """A wheel such as pyarrow's loads the system's libstdc++, which may be too old for conda-forge's torch."""
+    with pytest.MonkeyPatch.context() as patch:
+        if older_python.IS_RUNNING:
+            patch.setenv("LD_PRELOAD", str(Path(sys.prefix, "lib/libstdc++.so.6")), prepend=":")
+        yield
 
 
 @pytest.fixture
