@@ -103,3 +103,14 @@ def test_format_2_has_kept_contents_samples_data_sets_and_unaccepted_edits(tmp_p
         assert find_changes(tmp_path, stored, 1, node="node-a", place=0).files == changed
     assert list_untrained(stored) == {1}
     assert list_untrained([*stored, {"event": "trained", "requested": 1}]) == set()
+
+
+def test_format_2_says_which_files_the_command_has_written(tmp_path):
+    script = str(tmp_path / "generated.py")
+    line = {"event": "read", "attempt": 1, "requested": 1, "format": 2, "file": script, "size": 5, "digest": "0" * 64}
+    line |= {"tree": "", "place": 0, "is_new": False, "is_of_command": True}
+    (node := tmp_path / "node-a").mkdir()
+    (node / "inputs.jsonl").write_text(json.dumps(line) + "\n")
+    stored = record.read_all(tmp_path)
+    assert find_changes(tmp_path, stored, 1, node="node-a", place=0).deleted == [script]
+    assert find_changes(tmp_path, stored, 1, node="node-a", place=0, has_late=False).deleted == []

@@ -462,6 +462,30 @@ def test_of_the_named_files_that_it_has_just_written_only_settings_stop_a_restar
     job.stops(f"{name} was edited") if is_input else job.restarts()
 
 
+@pytest.mark.parametrize("name", ["temp_x51.py", "temp_x51.yaml"])
+def test_a_temporary_file_of_the_command_is_missed_only_by_an_automatic_restart(job, name):
+    begin_batch_script(job, f"echo 1 > {name}")
+    job.start(1, name)
+    use(name)
+    job.outside()
+    Path(name).unlink()
+    job.stops(f"{name} was deleted")
+
+    job.start(3, requested=3)
+    assert job.reported_edits == []
+
+
+def test_a_resume_names_a_deleted_file_that_the_command_has_not_written(job):
+    begin_batch_script(job, "true")
+    job.start()
+    use("settings.yaml")
+    job.outside()
+    Path("settings.yaml").unlink()
+    job.start(2, requested=2)
+    [report] = job.reported_edits
+    assert "settings.yaml was deleted" in report
+
+
 def test_a_score_that_a_command_has_written_for_the_set_up_is_no_input(job):
     make("scores.json")
     for attempt, requested in ((1, 1), (2, 1), (3, 3), (4, 3)):

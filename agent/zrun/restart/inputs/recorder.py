@@ -290,9 +290,12 @@ class InputRecorder:
         if is_known or file in self._written or file in self._ignored:
             return
         facts = {"is_new": made_at > self._job_began_at, "is_late": is_late, "is_source": is_source}
+        is_just_written = self._command_began_at < made_at <= self._requested_at
+        if is_just_written:
+            facts["is_of_command"] = True
         self._add_version(record.READ, file, content, may_wait=may_wait, **facts)
         is_settings = file in self.selection.named and file.endswith(meaning.SUFFIXES)
-        if not (is_code or is_settings) and self._command_began_at < made_at <= self._requested_at:
+        if is_just_written and not (is_code or is_settings):
             self._ignore([file])  # it stays a source, by which a launch tells the members of a sweep apart
 
     def _is_output(self, file: str, made_at: float) -> bool:

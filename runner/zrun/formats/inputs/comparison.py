@@ -62,7 +62,7 @@ def find_changes(
     """Compare with what the attempt `requested` and its automatic restarts have read. `place` is the node's rank.
 
     What was first read in mid-training may belong to one launch, like a file with a process id. So only an automatic
-    restart compares that, with `has_late`.
+    restart compares that, with `has_late`. Likewise, only that restart misses a temporary file of the earlier command.
     """
     kept = KeptContents(run_dir)
     data = {file for entry in entries if entry["event"] == record.DATA for file in entry["files"]}
@@ -104,7 +104,8 @@ def find_changes(
             # One retry is enough to tell that the storage fails. A pause for each file would only delay the restart.
             is_edited = compare() if changes.unreadable else reads.retry(compare)
         except reads.ABSENT:
-            if file not in data and _was_deleted(file, of_file, node) and os.path.realpath(file) not in written:
+            is_expected = file not in data and (has_late or not of_file[-1].get("is_of_command"))
+            if is_expected and _was_deleted(file, of_file, node) and os.path.realpath(file) not in written:
                 changes.deleted.append(file)
         except OSError:
             changes.unreadable.append(file)
