@@ -24,8 +24,9 @@ COMMANDS = {
 }
 LAYOUTS = ("data", "tensor", "pipeline", "asynchronous")
 PROGRAMS = [
-    *(pytest.param(("torchtitan", layout), marks=pytest.mark.older_python) for layout in LAYOUTS),
-    *(("megatron", layout) for layout in LAYOUTS),
+    pytest.param((name, layout), marks=pytest.mark.older_python)  # Python 3.14's argparse refuses Megatron's options
+    for name in COMMANDS
+    for layout in LAYOUTS
 ]
 STEPS, INTERVAL, WITHIN_S = 16, 10, 600
 
