@@ -90,12 +90,12 @@ def replay_healthy(kind: str, seeds: int) -> int:
 
 
 @contextlib.contextmanager
-def memory_cgroup() -> Iterator[Path]:
+def memory_cgroup(limit_bytes: int) -> Iterator[Path]:
     top, limit = next((top, limit) for top, limit in _CGROUP_LIMITS.items() if top.is_dir())
     group = top / f"zrun-growth-{os.getpid()}"
     group.mkdir()
     try:
-        (group / limit).write_text(str(CGROUP_BYTES))
+        (group / limit).write_text(str(limit_bytes))
         yield group
     finally:
         for pid in (group / "cgroup.procs").read_text().split():  # the coordinator outlives the command a little
@@ -104,7 +104,9 @@ def memory_cgroup() -> Iterator[Path]:
         group.rmdir()
 
 
-def run_job(name: str, seconds: float, folder: Path, ranks: int = 1, *options: str) -> dict[str, Any]:
+def run_job(
+    name: str, seconds: float, folder: Path, ranks: int = 1, *options: str, memory_bytes: int = CGROUP_BYTES
+) -> dict[str, Any]:
     """Run one kind under all limits at once, and return the verdict. The console's output is in `folder`/console."""
     env = {key: value for key, value in os.environ.items() if not key.startswith("ZRUN_")}
     env |= {"XDG_STATE_HOME": str(folder / "state"), "OMP_NUM_THREADS": "1"}
@@ -113,7 +115,7 @@ def run_job(name: str, seconds: float, folder: Path, ranks: int = 1, *options: s
 
         env |= variables() | {"NULL_GPU_DIR": str(folder)}
     zrun = [sys.executable, "-m", "zrun.cli.main", "--max-restarts=0", f"--nproc-per-node={ranks}", *options]
-    with memory_cgroup() as group, (folder / "console").open("w") as console:
+    with memory_cgroup(memory_bytes) as group, (folder / "console").open("w") as console:
         limits = "ulimit -n 1024 && mount -t tmpfs -o size=128m tmpfs /dev/shm"
         if not name.startswith("gpu"):  # the CUDA build of torch alone needs most of it
             limits += f" && echo $$ > {group}/cgroup.procs"

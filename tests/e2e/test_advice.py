@@ -71,4 +71,5 @@ def test_a_start_that_waits_for_a_lock_is_named_and_not_ended(make_job, tmp_path
     (job.folder / "stale.lock").unlink()
     assert job.finish() == 0, job.story()
     assert len(job.verdict["attempts"]) == 1
-    assert all(incident["suspicion"] for incident in job.verdict["incidents"])
+    [stall] = job.verdict["incidents"]
+    assert (stall["suspicion"], stall["open"], stall.get("unresolved", False)) == (True, False, False)

@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.long, pytest.mark.system("root")]
     ("kind", "ranks", "options"), [("kept-batches", 2, ["--observe"]), ("memory-in-worker", 1, []), ("gpu", 1, [])]
 )
 def test_a_leak_is_charted_warned_of_once_and_named_in_the_verdict(tmp_path, kind, ranks, options):
-    verdict = run_job(kind, 24, tmp_path, ranks, *options)
+    # The limit leaves room for a leak of well over twice the memory that Python and torch need.
+    verdict = run_job(kind, 24, tmp_path, ranks, *options, memory_bytes=2000 << 20)
     console = (tmp_path / "console").read_text()
     [warning] = [finding for finding in verdict["findings"] if finding["topic"] == "growth"]
     [incident] = [incident for incident in verdict["incidents"] if not incident["suspicion"]]
@@ -28,5 +29,4 @@ def test_a_leak_is_charted_warned_of_once_and_named_in_the_verdict(tmp_path, kin
     usage = json.loads(next(tmp_path.rglob("series.json")).read_text())["usage"]
     column = {"kept-batches": "open_files:max", "memory-in-worker": "rank_memory_bytes", "gpu": "rank_gpu_bytes"}[kind]
     values = [value for value in usage[column] if value is not None]
-    # The process's own memory, which depends on the versions of Python and torch, is no part of the leak.
-    assert max(values) - values[0] > max(values[0], 2 * (values[len(values) // 4] - values[0]))
+    assert max(values) > 2 * values[len(values) // 4]
