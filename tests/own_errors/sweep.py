@@ -361,6 +361,8 @@ class Sweep:
         error = attempt.error_of(point.rank)
         if error is None:
             return "the job has failed, and the rank has reported no error"
+        if "own_error" not in error:
+            return "the rank could not describe its error"
         has_switch = error["own_error"] is not None and error["own_error"]["switch"] is not None
         is_in_session = self._loop == "session" and point.moment in {"set-up", "step"}
         if is_in_session and not has_switch and point.part not in NEEDED_BY_SESSION:

@@ -9,11 +9,11 @@ from zrun.watch.process import file_stream
 
 
 @contextmanager
-def subscribed(subscriber, *audit_events):
-    patches = Patches(Feature("test", ("os",), None, "", tuple(Hook(name, "", Kind.AUDIT) for name in audit_events)))
+def subscribed(subscriber, *audit_events, feature="test"):
+    patches = Patches(Feature(feature, ("os",), None, "", tuple(Hook(name, "", Kind.AUDIT) for name in audit_events)))
     file_stream.subscribe(patches, subscriber)
     try:
-        yield
+        yield patches
     finally:
         patches.remove()
 

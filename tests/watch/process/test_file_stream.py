@@ -92,3 +92,17 @@ def test_a_forked_child_does_not_wait_for_a_thread_of_its_parent():
     finally:
         has_forked.set()
     assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.disables_hooks
+def test_an_error_in_the_translation_disables_the_subscribers_and_fails_no_operation(monkeypatch):
+    events = []
+    with (
+        subscribed(events.append, "open", feature="opens") as opens,
+        subscribed(events.append, "os.remove", feature="removals") as removals,
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(file_stream, "_translate", lambda *_: 1 / 0)
+            Path("b").write_text("saved")
+        assert Path("b").read_text() == "saved"
+    assert (opens.guard.disabled, removals.guard.disabled, events) == (True, True, [])

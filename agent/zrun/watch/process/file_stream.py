@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
+from zrun.core.guard import Guard
 from zrun.core.hooks import audit_events
 from zrun.core.hooks.patches import Patches
 from zrun.core.hooks.table import Kind
@@ -33,15 +34,19 @@ class _Thread(threading.local):
 _thread: Final = _Thread()
 _subscribers: Final[dict[str, list[Subscriber]]] = {}
 """By the name of the audit event."""
+_guards: Final[list[Guard]] = []
+"""Those of the subscribers' features, none of which can work without the translation."""
 
 
 def subscribe(patches: Patches, subscriber: Subscriber) -> None:
     """Call `subscriber`, under the feature's guard, for each audit event that the hook table gives the feature."""
     guarded = patches.guard.wrap(subscriber)
+    _guards.append(patches.guard)
+    patches.on_remove(partial(_guards.remove, patches.guard))
     for name in patches.targets(Kind.AUDIT):
         if name not in _subscribers:
             _subscribers[name] = []
-            audit_events.listen(name, _dispatch)
+            audit_events.listen(name, _create_listener(_subscribers[name]))
         _subscribers[name].append(guarded)
         patches.on_remove(partial(_subscribers[name].remove, guarded))
 
@@ -57,19 +62,32 @@ def paused() -> Iterator[None]:
         _thread.is_paused = was_paused
 
 
-def _dispatch(name: str, args: tuple[Any, ...]) -> None:
-    if not _subscribers or not _subscribers[name]:  # Python sets the global to None while it exits
-        return
+def _create_listener(subscribers: list[Subscriber]) -> audit_events.Listener:
+    def dispatch(name: str, args: tuple[Any, ...]) -> None:
+        if not _subscribers or not subscribers:  # Python sets the global to None while it exits
+            return
+        try:
+            event = _find_event(name, args)
+        except Exception as error:  # it would fail the script's own operation
+            absorbed = [guard.absorbs(error) for guard in _guards]
+            if not any(absorbed):
+                raise
+            return
+        if event is not None:
+            for subscriber in subscribers:
+                subscriber(event)
+
+    return dispatch
+
+
+def _find_event(name: str, args: tuple[Any, ...]) -> FileEvent | None:
     # The lock is asked, because an interrupt could leave a separate flag set for good.
     if LOCK._is_owned() or _thread.is_paused:  # type: ignore[attr-defined]  # noqa: SLF001
-        return
+        return None
     try:
-        event = _translate(name, args)
+        return _translate(name, args)
     except (TypeError, ValueError, OSError):  # a descriptor, or a name that the operation itself will reject
-        return
-    if event is not None:
-        for subscriber in _subscribers[name]:
-            subscriber(event)
+        return None
 
 
 def _translate(name: str, args: tuple[Any, ...]) -> FileEvent | None:
