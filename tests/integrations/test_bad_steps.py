@@ -11,7 +11,7 @@ pytestmark = pytest.mark.extended
 SCRIPT = Path(__file__).with_name("scripts") / "bad_token.py"
 
 
-def check_training(job, skipped):
+def check_training(job, skipped, risks=()):
     from tests.integrations.scripts import bad_token
 
     model = bad_token.make_model()
@@ -29,7 +29,7 @@ def check_training(job, skipped):
     lines = (job.folder / "outputs.jsonl").read_text().splitlines()
     measured = dict(pair for line in lines for pair in json.loads(line))
     assert {row: measured.get(row) for row in expected} == pytest.approx(expected, rel=1e-3)
-    assert job.verdict["resume_risks"] == []
+    assert [risk["code"] for risk in job.verdict["resume_risks"]] == list(risks)
 
 
 def spoil(job, *rows):
@@ -69,7 +69,8 @@ def test_nothing_stays_skipped_if_the_next_step_raises_too(make_job, framework, 
 
     spoil(job)
     assert job.zrun("resume").returncode == 0, job.story()
-    check_training(job, skipped=set())
+    check_training(job, skipped=set(), risks=["code-changed"])
+    assert job.verdict["resume_risks"][0]["what"].startswith(str(job.folder / "bad_rows.json"))
 
 
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
