@@ -106,3 +106,13 @@ def test_an_error_in_the_translation_disables_the_subscribers_and_fails_no_opera
             Path("b").write_text("saved")
         assert Path("b").read_text() == "saved"
     assert (opens.guard.disabled, removals.guard.disabled, events) == (True, True, [])
+
+
+def test_an_error_of_a_path_object_reaches_the_script_and_disables_nothing():
+    class RemotePath:
+        def __fspath__(self):
+            raise RuntimeError("the download has failed")
+
+    with subscribed(print, "shutil.copyfile") as copies, pytest.raises(RuntimeError, match="download"):
+        shutil.copyfile(RemotePath(), "b")
+    assert not copies.guard.disabled

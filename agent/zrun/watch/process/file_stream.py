@@ -6,6 +6,7 @@ of the operation, before that begins, and takes `LOCK` to change its state.
 
 import os
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -69,6 +70,8 @@ def _create_listener(subscribers: list[Subscriber]) -> audit_events.Listener:
         try:
             event = _find_event(name, args)
         except Exception as error:  # it would fail the script's own operation
+            if _is_of_path_object(error):
+                raise
             absorbed = [guard.absorbs(error) for guard in _guards]
             if not any(absorbed):
                 raise
@@ -78,6 +81,11 @@ def _create_listener(subscribers: list[Subscriber]) -> audit_events.Listener:
                 subscriber(event)
 
     return dispatch
+
+
+def _is_of_path_object(error: Exception) -> bool:
+    """Whether the error comes from the `__fspath__` of the script's argument, which the operation would call too."""
+    return any(frame.f_code is os.fsdecode.__code__ for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def _find_event(name: str, args: tuple[Any, ...]) -> FileEvent | None:
