@@ -486,6 +486,17 @@ def test_a_resume_names_a_deleted_file_that_the_command_has_not_written(job):
     assert "settings.yaml was deleted" in report
 
 
+def test_a_resume_names_a_deleted_module_that_the_command_has_copied_into_place(job):
+    begin_batch_script(job, "echo scale = 3 > local_settings.py")
+    job.start()
+    use("local_settings.py")
+    job.outside()
+    Path("local_settings.py").unlink()
+    job.start(2, requested=2)
+    [report] = job.reported_edits
+    assert "local_settings.py was deleted" in report
+
+
 def test_a_score_that_a_command_has_written_for_the_set_up_is_no_input(job):
     make("scores.json")
     for attempt, requested in ((1, 1), (2, 1), (3, 3), (4, 3)):

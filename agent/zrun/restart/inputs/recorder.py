@@ -291,7 +291,7 @@ class InputRecorder:
             return
         facts = {"is_new": made_at > self._job_began_at, "is_late": is_late, "is_source": is_source}
         is_just_written = self._command_began_at < made_at <= self._requested_at
-        if is_just_written:
+        if is_just_written and file in self.selection.named:
             facts["is_of_command"] = True
         self._add_version(record.READ, file, content, may_wait=may_wait, **facts)
         is_settings = file in self.selection.named and file.endswith(meaning.SUFFIXES)

@@ -9,7 +9,7 @@ requested. Since `format` 2, `rank` names its writer, and is null for a rank's c
     read      a process has read `file`, which had this `size`, `digest`, `tree` and `blocks` (versions.py).
               `place` is its node's rank, and `is_new` says that the file has been made since the job began. `is_late`
               says that it was read after step 1. `is_source` says that it is a source, if rank 0 has read it.
-              `is_of_command` says that the command had written it before the launch.
+              `is_of_command` says that the command had written it before the launch, whose arguments name it.
     data      these `files` have turned out to be a sample of a data set
     written   the job has written, replaced or deleted `file`
     writing   the process `pid` begins to write back `file`, which it has read
