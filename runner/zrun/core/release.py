@@ -9,7 +9,7 @@ The release is a constant, because `importlib.metadata` is slow, and a rank's in
 from collections.abc import Mapping
 from typing import Any, Final
 
-RELEASE: Final = "0.11.0"
+RELEASE: Final = "0.12.0"
 """Equal to the version in pyproject.toml."""
 KEY: Final = "release"
 
