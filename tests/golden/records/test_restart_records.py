@@ -11,9 +11,11 @@ import torch
 from zrun.core import split_runs
 from zrun.formats.batches.records import RankRecord
 from zrun.formats.script_saves import replaced_saves, restart_undo, ultralytics_calls
-from zrun.formats.script_saves.history import SaveId
+from zrun.formats.script_saves.file_types import Kind
+from zrun.formats.script_saves.history import SavedFile, SaveId
 from zrun.formats.script_saves.ledger import Ledger
 from zrun.formats.script_saves.save_replay import replay_early_saves
+from zrun.restart.resume.catalog import Catalog, Format
 from zrun.restart.script_saves import digest
 from zrun.restart.script_saves.keeping import session_saves
 from zrun.restart.script_saves.keeping.other_weights import OtherWeights
@@ -92,6 +94,33 @@ def test_a_sessions_files_with_weights_are_known_from_a_record_of_0_12(tmp_path)
     )
     files = session_saves.find_files(ledger.read())
     assert {str(path): file.step for path, file in files.items()} == {"/project/best.pt": 16}
+
+
+def test_a_frameworks_save_to_the_scripts_own_path_does_not_rotate_after_a_record_of_0_12(tmp_path):
+    checkpoint, best = tmp_path / "out/checkpoint-8", tmp_path / "best"
+    ledger = store_ledger(
+        tmp_path,
+        entry("saving", path=str(checkpoint), stamp=None, step=8, release="0.12.0"),
+        entry("saving", path=str(best), stamp=None, step=8, elsewhere=True, release="0.12.0"),
+    )
+    files = {folder / "model.safetensors": SavedFile(1, 0, Kind.STATE) for folder in (checkpoint, best)}
+    tracker = MagicMock(entries=ledger.read(), earlier_files=files, session_saves=MagicMock(earlier_files={}))
+    assert ReplacementKeeper(tracker)._find_rotating() == {checkpoint / "model.safetensors"}
+
+
+def test_a_checkpoint_after_a_far_higher_loss_is_lossy_after_a_record_of_0_12(tmp_path):
+    sound, spoiled = tmp_path / "checkpoint-8", tmp_path / "checkpoint-16"
+    write(sound, "trained")
+    write(spoiled, "spoiled")
+    ledger = store_ledger(
+        tmp_path,
+        entry("saved", path=str(sound), stamp=version(sound), step=8, release="0.12.0"),
+        entry("saved", 2, path=str(spoiled), stamp=version(spoiled), step=16, suspect=True, release="0.12.0"),
+        attempt=3,
+    )
+    catalog = Catalog(MagicMock(), MagicMock(), Format("Trainer", MagicMock(), MagicMock()))
+    catalog.take_over(ledger.read())
+    assert [catalog._candidate(path).lossy for path in (sound, spoiled)] == [False, True]
 
 
 def test_copies_that_were_given_up_are_known_from_a_record_of_0_12(tmp_path):

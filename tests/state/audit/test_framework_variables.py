@@ -354,6 +354,19 @@ def test_a_stored_record_ends_the_restart(attempt, tmp_path):
         attempt(2, ("ema = None", "pass"), done=10, training=training)
 
 
+def filled_with(value):
+    return f"{COPY}\nfor weight in ema.parameters(): weight.data.fill_({value})", f"{PAIRS} slow.data.add_(step)"
+
+
+def test_a_stored_checksum_tells_a_restored_average_from_a_lost_one(attempt, tmp_path):
+    stored = GOLDEN.parents[1] / "with-checksums.jsonl"
+    shutil.copy(stored, tmp_path / "node-0" / GOLDEN.name)
+    training = json.loads(stored.read_text().splitlines()[-1])["training"]
+    with pytest.raises(ResumeRiskError, match="would lose ema"):
+        attempt(2, filled_with(0.5), done=10, training=training)
+    assert not attempt(3, filled_with(7), done=10, training=training).count_risks()
+
+
 @pytest.mark.parametrize("kind", UNCOUNTED)
 def test_an_update_that_no_version_counts_ends_the_restart(attempt, kind):
     assert "--set checkpoint.transient=ema" in stop_reason(attempt(1, UNCOUNTED[kind]))
