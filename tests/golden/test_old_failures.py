@@ -150,7 +150,7 @@ def test_a_loop_that_took_no_state_is_known_with_the_reason(ledger):
 
 
 def default_to_fork(job, site):
-    """Give the job the start method of the Python with which the archive was recorded."""
+    """Give the job the start method of the Python with which it was recorded. Its script has no `__main__` guard."""
     (site / "sitecustomize.py").write_text("import multiprocessing\nmultiprocessing.set_start_method('fork')\n")
     job.env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(site), job.env.get("PYTHONPATH")]))
 
@@ -159,7 +159,7 @@ def default_to_fork(job, site):
 def test_the_job_resumes_and_ends_like_an_undisturbed_one(make_job, archive, monkeypatch, tmp_path_factory):  # noqa: F811
     job = make_job("unused.py", env={"GOLDEN_TOKEN": "a-newer-secret"})
     runs.unpack(archive, job.folder)
-    if name_of(archive) == "stream":  # its script has loader workers and no `__main__` guard
+    if name_of(archive) == "stream" and version_of(archive.parent) < (0, 12):  # since then, its script asks for `fork`
         default_to_fork(job, tmp_path_factory.mktemp("site"))
     before = job.verdict
     monkeypatch.setenv("XDG_STATE_HOME", job.env["XDG_STATE_HOME"])

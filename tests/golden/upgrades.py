@@ -142,3 +142,6 @@ def _kill_all(folder):
         process.kill()
     psutil.wait_procs(processes, timeout=5)
     (folder / "held").unlink()
+    for run in folder.glob("runs/*-*"):  # or a test that resumes the archive on this machine would find it
+        for shared_memory in Path("/dev/shm").glob(f"zrun-{run.name}-*"):
+            shutil.rmtree(shared_memory)
