@@ -56,7 +56,11 @@ def check_rates(steps):
 
 
 def other_risks(job):
-    return [risk["what"] for risk in job.verdict["resume_risks"] if "checkpoint lacks" not in risk["what"]]
+    """Check that the resumes have listed the edits that `play` has made, and return the unexpected risks."""
+    edit = f"{job.folder / 'attempt.json'} was edited since the previous attempt"
+    risks = [risk["what"] for risk in job.verdict["resume_risks"]]
+    assert edit in risks
+    return [risk for risk in risks if risk != edit and "checkpoint lacks" not in risk]
 
 
 THERE_AND_BACK = [(2, 2, 4), (3, 2, 3), (3, 2, 2), (2, 2, ALL)]
@@ -142,7 +146,7 @@ def test_an_elastic_job_with_such_a_stream_waits_for_its_node(make_cluster):
         f"name: toy\nnodes: '1:2'\nnproc_per_node: 1\nrun: {SCRIPT}\n"
         "checkpoint: {every: 5 steps, memory_every: 'off'}\nplacement: {gather: 60s}\n"
     )
-    job.start()
+    job.start("--allow-changed", "code")  # the test edits the settings before the restart
     job.until("the pause", (job.folder / "paused").exists, 200)
     job.until("a known save", lambda: (job.status()["resume_point"] or {}).get("step") == 5)
 
